@@ -23,15 +23,19 @@ from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, Wat
 from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
-"""The most pages of one shard that are being fetched from other nodes or wait for delivery: for the newest and the
-oldest group, and for those that just were.
+"""The most pages of one shard's changes that are being fetched from other nodes or wait for delivery. That is one each
+for the newest and the oldest `CursorGroup`, and for the two that were so before.
 """
 WATCHER_COST: Final = 64
 """The cost of one message to one watcher. The unit of watch work is looking at one change, which takes some 2.5 us."""
 
 
 class ShardFeed:
-    """Delivers the changes of one shard to this node's watchers. It exists while the shard has watchers here."""
+    """Delivers the changes of one shard to this node's watchers. It exists while the shard has watchers here.
+
+    A *cursor* is one watcher's position in the shard. Cursors at the same revision form a *group*. A *page* is a batch
+    of consecutive changes.
+    """
 
     def __init__(
         self,
@@ -65,8 +69,8 @@ class ShardFeed:
         self._groups: dict[int, CursorGroup] = {}
         """The groups, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
-        """The pages requested from other nodes, by the revision that they follow: the page, an error, or None while the
-        request is in flight, or is to be repeated.
+        """Maps a revision to the page after it that was requested from another node, or to an error. The value is None
+        while the request is in flight, or is to be repeated.
         """
         self._failed: list[int] = []
         """The revisions in `_fetches` whose request no replica could serve. The next tick repeats them."""
@@ -112,7 +116,9 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
-        """Returns the pages, or errors, that are ready, by the revision that they follow. It fetches missing ones."""
+        """Returns the pages that are ready for delivery, or their errors, by the revision after which each begins. It
+        requests missing pages from other nodes.
+        """
         found: dict[int, HistoryPage | RaftCacheError] = {}
         history = self._histories.current(self.shard)
         if history is not None:

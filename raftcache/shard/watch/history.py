@@ -179,7 +179,7 @@ class WatchHistories:
         """
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
-        """For each shard, the number of new changes plus one for each KiB of them. `WatchHub` empties it."""
+        """The delivery work that each shard's new changes cause: one per change and per KiB. `WatchHub` empties it."""
         self._bytes_max = settings.storage.watch_history_bytes
         self._clock = env.clock
         self._registry = registry
@@ -217,7 +217,7 @@ class WatchHistories:
         return history if is_current else None
 
     def running(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the history of the shard's running replica, which may lag, be filling or be closed; or else None."""
+        """Returns the history of the shard's running replica, even a lagging, filling or closed one; otherwise None."""
         replica = self._registry.local(shard)
         if replica is None or replica.stopped or replica.machine is None:
             return None

@@ -76,7 +76,9 @@ class _PageFetch:
 
 
 class HistoryFetcher:
-    """Fetches pages of history from other nodes, and serves their requests from the local histories."""
+    """Fetches *pages* (batches of a shard's changes) for watchers from other nodes, and serves their requests from the
+    local histories. A large page travels in several *pieces*.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
@@ -152,7 +154,7 @@ class HistoryFetcher:
             fetch.done(None, 0)
 
     def _on_piece(self, fetch: _PageFetch, response: HistoryResponse | RaftCacheError) -> None:
-        """Completes the fetch or requests the next piece. If the node could not help, it starts over with the next."""
+        """Completes the fetch or requests its next piece. If the node lacks the page or fails, the next node is asked."""
         if isinstance(response, HistoryPiece):
             fetch.through = response.through
             fetch.data += response.data
@@ -176,7 +178,7 @@ class HistoryFetcher:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_history_request(self, from_node: NodeId, request: HistoryRequest, respond: _OnPiece) -> None:
-        """Serves `FETCH_HISTORY`."""
+        """Serves `FETCH_HISTORY`: responds with a piece of the requested page, and may first wait for new changes."""
         self._respond(request, respond, may_wait=True)
 
     def respond_to_waiting(self, shard: ShardId) -> None:
@@ -245,7 +247,7 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
-    """Returns the error for a fetch from an ancestor that does not respond. Its changes may still exist."""
+    """Returns the error for changes from before a split whose shard does not respond. They may still exist."""
     return Unavailable(
         f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
         "resume from the position, on any node",

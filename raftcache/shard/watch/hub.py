@@ -61,6 +61,9 @@ a network.
 class WatchHub:
     """Opens, serves and ends all watchers of this node. Its generators yield the cost of each step, so that their work
     can be spread over turns.
+
+    A watcher has a *cursor* in each shard that it covers, and the shard's *feed* delivers changes to it. A new cursor
+    is *confirmed* once the shard's current revision has been read.
     """
 
     def __init__(
@@ -228,8 +231,8 @@ class WatchHub:
         self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
-        """Gives `cursors` the revision in `reply`, and starts each watcher that now knows those of all its shards. If
-        the read has failed, it ends the watchers.
+        """Confirms `cursors` with the shard's revision in `reply`, and starts each watcher whose cursors are now all
+        confirmed. If the read has failed, it ends the watchers.
         """
         result = reply.result
         if isinstance(result, WrongShard):
@@ -266,7 +269,7 @@ class WatchHub:
         watcher.sink.created(watcher.position())
 
     def _join(self, cursor: WatchCursor) -> None:
-        """Schedules a new or paused cursor to join a group of its feed."""
+        """Schedules a new or paused cursor to get changes from its feed."""
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)
@@ -308,7 +311,9 @@ class WatchHub:
         return divided
 
     def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
-        """Replaces the cursor of a closed shard with one for each shard in `spans`, in the same state, such as paused."""
+        """Replaces `old`, the cursor of a closed shard, with one for each shard in `spans`. The new cursors are paused
+        or unconfirmed if `old` was.
+        """
         watcher, closed = old.watcher, self._detach(old)
         old.is_replaced = True
         cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
@@ -365,7 +370,9 @@ class WatchHub:
             self._queue_work(self._check_watchers())
 
     def _check_watchers(self) -> Iterator[int]:
-        """Ends the watchers that cannot be served or read too slowly, and sends the progress marks that are due."""
+        """Ends the watchers that cannot be served or read too slowly, and sends the progress notifications that are
+        due.
+        """
         if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
             yield from self._end_all(list(self.watchers), removed)

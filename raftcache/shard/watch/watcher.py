@@ -113,13 +113,13 @@ class Watcher:
         self.cluster = cluster
         self.cursors: list[WatchCursor] = []
         self.unconfirmed = 0
-        """The number of cursors that still wait for their shard's current revision. The watch starts at 0."""
+        """The number of cursors that still wait for their shard's current revision. The watch starts when none does."""
         self.paused: list[WatchCursor] = []
         """The cursors that wait for the sink to accept events again."""
         self.paused_ns = 0
         """The time at which the first of the `paused` cursors was paused."""
         self.progress_ns = progress_ns
-        """The interval between two progress marks; 0 means none."""
+        """The interval at which the sink is told its position; 0 means never."""
         self.progress_due_ns = 0
         self.ended = False
 
@@ -146,10 +146,10 @@ class WatchCursor:
         self.from_now = from_now
         self.start_max = max([start for _, _, start in spans])
         self.revision = min([start for _, _, start in spans])
-        """The revision up to which the cursor has been served, unless its group is further."""
+        """The revision up to which the cursor has been served, unless its `CursorGroup` has a higher one."""
         self.group: CursorGroup | None = None
         self.is_confirmed = False
-        """Whether the cursor no longer waits for the read of the shard's current revision with which a watch starts."""
+        """Whether the shard's current revision has been read for this cursor, which the watch needs to start."""
         self.is_replaced = False
         """Whether a split has closed the shard, and cursors in the new shards have taken over from this one."""
 
@@ -182,7 +182,7 @@ class WatchCursor:
 
 
 class FilterGroup:
-    """The cursors of one group that have the same filter, and so share one list of events."""
+    """The cursors of one `CursorGroup` that have the same filter, and so share one list of events."""
 
     def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
@@ -211,7 +211,7 @@ class CursorGroup:
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """Removes a cursor. `WatchCursor.leave_group` also saves its revision."""
+        """Removes a cursor without saving the group's revision in it, as `WatchCursor.leave_group` would."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         filter_groups = self._by_prefix[prefix]
         del filter_groups[selection].cursors[cursor]
@@ -231,8 +231,8 @@ class CursorGroup:
         ]
 
     def changes_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """Returns, for each watched prefix with changes after the group's revision, its filter groups and those
-        changes.
+        """Groups the `changes` after this group's revision by watched key prefix. Returns one pair for each prefix with
+        changes: the `FilterGroup`s that watch it, and its changes.
         """
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
