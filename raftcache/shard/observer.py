@@ -44,5 +44,7 @@ class Observer(Protocol):
         ...
 
     def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
-        """Reports how long a write, with its retries, waited for recalls or, with `grace`, for a grace period."""
+        """Reports how long a write, with its retries, waited for recalls. With `grace`, it waited for the delegations
+        of an earlier leader to run out.
+        """
         ...

@@ -172,5 +172,5 @@ class Submitter(Protocol):
 
 
 def response_full_error() -> ResponseFull:
-    """Returns the error for a forwarded read that is skipped."""
+    """Returns the error for a forwarded read that is skipped because the response has no space for its result."""
     return ResponseFull("the replies did not fit into one message between nodes")
