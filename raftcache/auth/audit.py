@@ -20,9 +20,11 @@ from raftcache.net.addresses import host_of
 WINDOW_NS: Final = 10 * NS_PER_SECOND
 """The length of a rate-limit window. When a window ends, the log reports how many records it suppressed."""
 LINES_PER_KIND_MAX: Final = 2_000
-"""The most lines of one `AuditKind` in one window; for changes, of each user. A flood thus writes about 40 kB a second."""
+"""The most lines of one `AuditKind` in one rate-limit window, so that a flood writes about 40 kB a second. For
+`CHANGE`, the limit applies to each user separately.
+"""
 LINES_PER_HOST_MAX: Final = 200
-"""The most lines of one `AuditKind` about one host in one window. It does not limit changes."""
+"""The most lines of one `AuditKind` about one host in one rate-limit window. `CHANGE` lines are exempt."""
 REPEATS_MAX: Final = 10
 """The most records with the same user, host, action and result that are written in one window. It does not limit
 changes that have taken effect, or may have.

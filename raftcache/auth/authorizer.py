@@ -85,6 +85,9 @@ class Authorizer:
     """Authenticates the clients of one node, and checks their requests against their rights. It records sign-ins and
     refusals in the audit log. All methods run on the event loop.
 
+    The *table* is this node's copy of the users, roles and tokens. After a pause of the process, requests are *held*:
+    they wait until the next call of `hold_from`.
+
     The argument `action` names a request for the audit log, such as `redis.get`. The `require_*` methods return
     normally if the request is allowed. They raise `PermissionDenied` if the client lacks the right, and the errors of
     `permissions` if it is not signed in or this node cannot tell at the moment.
@@ -119,14 +122,14 @@ class Authorizer:
         self._permissions: dict[str, Permissions] = {}
         """The permissions of the users who have signed in, by name. They are kept until the user or a role of it changes."""
         self._permissions_by_roles: dict[tuple[str, ...], Permissions] = {}
-        """Lets users with the same roles share their merged permissions. It is emptied when the table changes."""
+        """Maps role names to the merged permissions that users with these roles share. A new table empties it."""
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
         self._subscribers: dict[Callable[[], None], None] = {}
         self._announced_generation = 0
         self._unannounced: list[Callable[[], None]] = []
-        """The subscribers that have yet to hear of `_announced_generation`, the next one last."""
+        """The subscribers that have yet to hear of the last change of rights. They are called from the end."""
         self._hold_from_ns = 0
         """The monotonic time from which requests wait for the next call of `hold_from`, or 0 for never."""
         self._holding = False
@@ -163,7 +166,7 @@ class Authorizer:
         }
 
     def set_node_secrets(self, digests: Sequence[str]) -> None:
-        """Replaces the hashes of the node secrets."""
+        """Replaces the hashes of the tokens that sign in as an administrator at this node without a user."""
         if tuple(digests) != self.node_secret_digests:
             self.node_secret_digests = tuple(digests)
             self.generation += 1
@@ -197,7 +200,7 @@ class Authorizer:
             self.when_ready(login, done)
 
     def check_hold(self) -> bool:
-        """Returns whether requests are held (see `hold_from`). When that begins, `generation` grows."""
+        """Returns whether requests are held. It increments `generation` when a hold begins."""
         if self._hold_from_ns and self._clock.monotonic_ns() > self._hold_from_ns:
             self._hold_from_ns, self._holding = 0, True
             self.generation += 1
@@ -255,8 +258,8 @@ class Authorizer:
     def _on_verified(
         self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str | None
     ) -> None:
-        """Stores the result of `PasswordVerifier.verify` in `login`, and calls `done`. If the user's passwords have
-        changed meanwhile, it checks again first.
+        """Stores in `login` which of `hashes` its password has `matched`, and calls `done`. If the user's passwords
+        have changed meanwhile, it checks again first.
         """
         if matched is None:
             done()
@@ -295,11 +298,10 @@ class Authorizer:
         return self.state is TableState.MISSING
 
     def is_reusable(self, login: Login) -> bool:
-        """Returns whether a new request that repeats the credentials of `login` may share it, instead of getting a new
-        `Login`.
+        """Returns whether a new request with the same credentials may reuse `login`.
 
-        It may not once the password has been removed. That signs `login` out without any hashing, although the same
-        password may have been stored again with another salt, for example because its user was deleted and added.
+        A login whose password was removed is not reusable, because it stays signed out without another check. The same
+        password may be valid again with another salt, for example if its user was deleted and added.
         """
         if login.generation != self.generation:
             self._resolve(login)

@@ -46,8 +46,8 @@ PAIRS_MAX: Final = 10_000
 have a password and to all other names.
 """
 ATTEMPTS_PER_HOST_MAX: Final = 4_096
-"""The number of waiting sign-ins of one host, for all users together, from which on those that would be delayed are
-refused. Hashing that many passwords takes two minutes.
+"""Once a host has this many sign-ins waiting, for all users together, further ones are refused instead of delayed.
+Hashing that many passwords takes two minutes.
 """
 
 
@@ -105,13 +105,14 @@ class PasswordVerifier:
         self._remembered: dict[str, bytes] = {}
         """For each stored hash that a password has matched, the keyed digest of that password."""
         self._attempts: dict[bool, dict[tuple[str, str], _LoginAttempts]] = {True: {}, False: {}}
-        """The pairs of host and user name, least recently used first, by whether the user has a password. Keeping them
-        apart stops a guesser from clearing its record by trying made-up names.
+        """Two LRU maps from `(host, user name)` to its attempts: True for users with a password, False for other names.
+        Keeping them apart stops a guesser from evicting its record by trying made-up names.
         """
         self._waiting_by_host: dict[str, int] = {}
-        """The number of callbacks that wait for each host. Clients that share an attempt count singly."""
+        """The number of waiting clients of each host. Each client counts, even if several share an attempt."""
         self._hash_queues: dict[tuple[str, bool], deque[_PasswordAttempt]] = {}
-        """The attempts that wait for the hashing thread, by host and by whether they were delayed. The first is next."""
+        """The attempts that wait for the hashing thread, by `(host, was delayed)`. The queues are served round-robin.
+        """
         self._hashing = False
         self._hash_ns = 30 * NS_PER_MS
         """How long the last hashing took. Refusing a wrong password without hashing takes this long too."""
@@ -222,7 +223,9 @@ class PasswordVerifier:
             self._hash_next()
 
     def _finish(self, attempt: _PasswordAttempt, matched: str | None) -> None:
-        """Counts the attempt if it failed, and passes `matched` to its callbacks (see `verify`)."""
+        """Passes the `matched` hash to the attempt's callbacks. "" counts as a wrong password; None means hashing
+        failed.
+        """
         attempts = attempt.attempts
         del attempts.waiting[attempt.digest, attempt.hashes]
         self._waiting_by_host[attempt.host] -= len(attempt.callbacks)
