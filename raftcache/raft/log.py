@@ -371,8 +371,8 @@ class RaftLog:
         self.applied = index
 
     def _trim(self) -> None:
-        """Drops entries from memory that are durable and handed out for apply. If too many are held, or none can be
-        applied, it drops all durable ones.
+        """Drops entries from memory that are durable and handed out for apply. It drops all durable ones if memory use
+        exceeds `RECENT_BYTES_MAX`, or the state machine is lost.
         """
         through = min(self.durable, self.applying)
         if self._recent_bytes > RECENT_BYTES_MAX or self.state_lost:

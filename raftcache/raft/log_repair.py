@@ -68,7 +68,9 @@ class _Reachable:
     """The first fetch of the chain that leads to the entry `last`, or None if the local log already has that entry."""
 
     def towards(self, index: Index) -> RepairFetch | None:
-        """Returns the first fetch towards the entry at `index`, cut off after it, or None if the log has the entry."""
+        """Returns the first fetch needed to get the entry at `index`, or None if the local log has it. The fetch
+        includes no entry after `index`.
+        """
         if self.fetch is None or self.fetch.span.first > index:
             return None
         span = self.fetch.span

@@ -37,7 +37,7 @@ class FollowerHealth(IntEnum):
     STATE_LOST = 2
     """It has lost its state machine, and cannot lead before it gets a snapshot."""
     LAGGING = 3
-    """It takes more than `LAG_TIMEOUTS_MAX` to acknowledge committed entries."""
+    """It takes more than `LAG_TIMEOUTS_MAX` election timeouts to acknowledge committed entries."""
     NEEDS_SNAPSHOT = 4
     """It lacks entries that the leader has compacted, whether or not a snapshot is on its way."""
     SILENT = 5
@@ -175,8 +175,8 @@ class Progress:
         """The leader's commit index of `lag_timeouts` election timeouts ago, which the follower is to reach next."""
         self.lag_timeouts = 0
         self.lagging = False
-        """Whether the follower was too slow to reach a `lag_target`. That ends when it reaches a later one in time, or
-        the commit index.
+        """Whether the follower was too slow to reach an earlier commit index, its `lag_target`. The flag is cleared
+        when the follower reaches a later target in time, or catches up completely.
         """
         self.sent_commit: Index = Index(0)
         """The commit index in the last append message sent to the follower."""
@@ -197,7 +197,9 @@ class Progress:
             self.state_lost = self.timeouts_without_request <= TIMEOUTS_WITHOUT_REQUEST_MAX
 
     def measure_lag(self, commit: Index) -> None:
-        """Updates `lagging`, by rounds as in thesis §4.2.1. The leader calls it every election timeout."""
+        """Updates `lagging` by how long the follower takes to reach `lag_target` (thesis §4.2.1). Once it does, the
+        leader's `commit` index is the next target. The leader calls this every election timeout.
+        """
         if self.match >= self.lag_target:
             self.lagging = self.lag_timeouts >= LAG_TIMEOUTS_MAX and self.match < commit
             self.lag_target, self.lag_timeouts = commit, 0

@@ -40,6 +40,8 @@ class ReadRound:
 class ReadQueue:
     """The leader's queue of linearizable reads. A read first waits for the next round of heartbeats, and then for a
     majority to acknowledge that round.
+
+    A round is identified by its *position*, which is its send time, and a read by its caller's *context*.
     """
 
     __slots__ = ("_count", "_position", "_rounds", "_waiting")
@@ -106,7 +108,7 @@ class ReadQueue:
 
 @dataclass(slots=True)
 class _ForwardedBatch:
-    """The reads that share one ReadIndex request, with its position and the tick at which it was sent."""
+    """The reads that share one ReadIndex request, with the request's id (`position`) and the tick when it was sent."""
 
     position: int
     tick: int
