@@ -54,7 +54,7 @@ class Collection:
         self.stored_footprint = 0
         """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
         self._spliced: list[tuple[int, bytes]] = []
-        """The part of `EncodedCollection.spliced` that has been encoded so far."""
+        """The changed pages that have been encoded so far, as `(page number, byte edits)`."""
 
     def length(self) -> int:
         """Returns the number of elements."""

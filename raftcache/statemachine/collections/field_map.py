@@ -22,7 +22,8 @@ _CURSOR_END: Final = 1 << 48
 
 
 class FieldMap:
-    """A map of fields to values, both byte strings, in the first tree of a collection.
+    """A map of fields to values, both byte strings, in the first tree of a collection. A small map is a single leaf. A
+    larger one has pages, in which each field is prefixed with its hash and sorted by it.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """

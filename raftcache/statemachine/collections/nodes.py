@@ -14,7 +14,7 @@ ITEM_OVERHEAD_BYTES: Final = 4
 """The bytes that the encoding of a leaf adds to a short key and value."""
 
 CHILD_OVERHEAD_BYTES: Final = 10
-"""The typical bytes that the encoding of a branch takes for one child, without its bound."""
+"""The typical bytes that the encoding of a branch takes for one child, without the child's separator key."""
 
 encode_fields: Final = msgpack.Encoder().encode
 decode_fields: Final = msgpack.Decoder().decode
@@ -90,7 +90,7 @@ class Branch(TreeNode):
     """
 
     def __init__(self, level: int, columns: list[Any], children: list[TreeNode | None], owner: object | None) -> None:
-        """`columns` are the lists of the children's bounds, page numbers, counts and footprints."""
+        """`columns` holds four lists: each child's lower key bound, page number, item count and quota bytes."""
         super().__init__(columns[0], 0, owner)
         self.level = level
         """The distance to the leaves: 1 if the children are leaves."""
@@ -114,7 +114,9 @@ class Branch(TreeNode):
         return branch
 
     def cut(self, at: int) -> "Branch":
-        """The new branch keeps its first child's real bound, not b"", because the parent needs it as the separator."""
+        """Moves the children from `at` on to a new branch, and returns it. Its first child keeps its lower key bound
+        instead of b"", because the parent needs that bound as the separator.
+        """
         columns = [self.keys[at:], self.pages[at:], self.counts[at:], self.footprints[at:]]
         rest = Branch(self.level, columns, self.children[at:], self.owner)
         rest.measure()

@@ -14,7 +14,7 @@ from typing import Final
 from raftcache.statemachine.collections.field_map import FieldMap
 
 MEMBER_OVERHEAD_BYTES: Final = 80
-"""The memory that a member takes in a block, beyond its length: a `bytes` object and an entry of a dictionary."""
+"""The memory that holding a set member takes beyond its length: a `bytes` object and a dictionary entry."""
 
 LOOKUP_COST_MEMBERS: Final = 32
 """The cost of looking up one member in a set, as the number of members that can be read in order in the same time. Each
@@ -74,7 +74,8 @@ def _filtered(
 ) -> Iterator[list[bytes]]:
     """Yields the members of `first` that all `others` have if `common` is set, and otherwise those that none has.
 
-    Unless `wanted` is 0, the first block has about `wanted` members, and each further one four times as many.
+    It compares them in batches. Unless `wanted` is 0, the first batch has about `wanted` members, and each further one
+    four times as many.
     """
     bytes_max = memory.block_bytes_max()
     block: dict[bytes, None] = {}
@@ -146,7 +147,7 @@ def _take(block: dict[bytes, None], members: list[bytes]) -> list[bytes]:
 
 
 def _bytes_of(members: list[bytes]) -> int:
-    """Returns the bytes of memory that `members` take in a block."""
+    """Returns the bytes of memory that `members` take as the keys of a dictionary."""
     size = MEMBER_OVERHEAD_BYTES * len(members)
     for member in members:
         size += len(member)

@@ -103,8 +103,10 @@ class SortedSet:
             yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
 
     def remove_range(self, lo: int, hi: int) -> Iterator[None]:
-        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each removal may change another
-        page, because the tree that maps members to scores has them in another order.
+        """Removes the members with the ranks `[lo, hi)`, and yields after every few so that the caller can pause.
+
+        Each removal may change a different page, because members with adjacent ranks are scattered over the tree that
+        looks up their scores.
         """
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])

@@ -59,7 +59,9 @@ class EntryStream:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
     def remove_oldest(self, count: int) -> Iterator[None]:
-        """Removes the first `count` entries, which must exist, and reads few of them. A long removal yields."""
+        """Removes the first `count` entries, which must exist, without reading most of them. It yields between the
+        steps of a long removal.
+        """
         return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:

@@ -41,7 +41,8 @@ told apart by reading the children, so that very long members cannot make branch
 """
 
 _DIVIDE_CHILDREN_MIN: Final = 4
-"""A branch with fewer children is never split, so that the depth of a tree stays logarithmic with any bounds."""
+"""A branch with fewer children is never split, so that a tree's depth stays logarithmic even with long separator keys.
+"""
 
 REMOVED_AT_ONCE_MAX: Final = 2048
 """The most items that are removed as one range without pausing for the event loop."""
@@ -479,7 +480,9 @@ class CountedTree:
             return
 
     def _is_large_leaf(self, branch: Branch, at: int) -> bool:
-        """Returns whether the child at `at` is a leaf larger than a page. One of over two pages is not even read."""
+        """Returns whether the child at `at` is a leaf larger than a page. It does not read a leaf whose recorded size
+        exceeds two pages.
+        """
         if branch.level > 1:
             return False
         if branch.children[at] is None and branch.footprints[at] > node_footprint(2 * self._pager.page_bytes):
@@ -501,8 +504,9 @@ class CountedTree:
         return [0, top.fields()], node_footprint(top.size)
 
     def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Encodes the changed leaves into `spliced` and frees their memory, so that `encode` has little left to do. It
-        yields after the leaves of each branch. Only `encode` may be called afterwards.
+        """Appends the page number and byte edits of each changed leaf to `spliced`, and frees the leaf's memory, so
+        that `encode` has little left to do. It yields after the leaves of each branch. Only `encode` may be called
+        afterwards.
         """
         branches = [self._top]
         while branches:
@@ -517,7 +521,9 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Encodes the changed nodes below `branch` into `spliced`, and returns the footprint of all nodes below it."""
+        """Appends the page number and byte edits of each changed node below `branch` to `spliced`. Returns the quota
+        bytes of all nodes below it.
+        """
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
                 below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0
