@@ -23,7 +23,8 @@ from raftcache.statemachine.model.layout import TABLE_DATA, damaged_record_error
 from raftcache.statemachine.model.records import Records
 
 KEPT_BYTES: Final = 6
-"""The bytes that are kept of each checksum. Among 100 million records, one outdated record in 3 million passes."""
+"""The bytes that are kept of each checksum. With 100 million records, one outdated record in 3 million goes undetected.
+"""
 BUCKET_CHECKSUMS: Final = 24
 """The mean number of checksums in a bucket. A bucket has 50 bytes of overhead, and each lookup searches one."""
 EXTEND_RECORDS: Final = 256
@@ -35,10 +36,13 @@ _DATA: Final[int] = TABLE_DATA[0]
 
 
 class RecordChecksums:
-    """The checksums of the current stored records of a shard's keys. It ignores the records of other tables.
+    """The checksums of the current stored records of a shard's keys, which expose outdated records after a lost disk
+    write. It ignores the records of other tables.
 
-    It is a multiset in a linear hash table, which grows by one bucket at a time. Python's salted `hash` chooses the
-    bucket, so that no client can fill a single one. No result depends on that choice.
+    A record is *listed* once its checksum is here. After a state is loaded, `extend` lists its records in steps.
+
+    The checksums form a multiset in a linear hash table, which grows by one bucket at a time. Python's salted `hash`
+    chooses the bucket, so that no client can fill a single one. No result depends on that choice.
     """
 
     def __init__(self, *, count: int = 0, state_hash: int = 0, revision: int = 0) -> None:
@@ -154,7 +158,7 @@ class RecordChecksums:
 
 
 def _outdated_error(key: bytes, record: bytes) -> Corruption:
-    """Returns the error for an intact record that is not listed. Raises: `Corruption` if it is damaged instead."""
+    """Returns the error for an intact but outdated record. Raises: `Corruption` if it is damaged instead."""
     verify_record(key, record)
     return damaged_record_error(key, record, "is an outdated version: the disk has lost a write")
 

@@ -25,15 +25,15 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues for the keys that are backfilled by age. The ages within one queue differ by a fifth."""
+"""The number of queues that sort by age the keys which predate the policy. Ages within one queue differ by a fifth."""
 FROM_PEER: Final = AGES
-"""The number of LRU's queue for the keys that are backfilled from another replica's order."""
+"""The number of LRU's queue for the keys that are copied from another replica's eviction order."""
 CHOSEN: Final = AGES + 1
 """The number of S3-FIFO's queue for the keys that it has chosen as victims, and that are not evicted yet."""
 SMALL: Final = AGES + 2
 """The number of S3-FIFO's queue for new keys."""
 MAIN: Final = AGES + 3
-"""The number of the queue for all other keys: in LRU those seen in use, and in S3-FIFO those that were used again."""
+"""The number of the main queue. In LRU it holds the keys seen in use, and in S3-FIFO those that were used again."""
 
 SMALL_PERCENT: Final = 10
 """The size of S3-FIFO's small queue as a percentage of all keys, as in the paper."""
@@ -44,12 +44,17 @@ MOVES_PER_VICTIM: Final = 16
 passes over all keys.
 """
 MOVES_SAVED_MAX: Final = 4096
-"""The most moves that S3-FIFO saves up while unused keys are easy to find. They take about 2 ms."""
+"""The cap on S3-FIFO's budget for requeuing used keys, which grows while victims are easy to find. That many moves take
+about 2 ms.
+"""
 _QUEUE_SHIFT: Final = 2
 
 
 class EvictionPolicy:
-    """The order in which to evict the keys of one namespace. This base class is LRU."""
+    """The order in which to evict the keys of one namespace. This base class is LRU.
+
+    Keys that existed before the policy was created are added later, which is called *backfill*.
+    """
 
     def __init__(self) -> None:
         self.queues = KeyQueues(MAIN + 1)
@@ -89,7 +94,7 @@ class EvictionPolicy:
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """Returns what `add_from_peer` on another replica needs to know of a tracked key, beside its position."""
+        """Returns a tracked key's eviction state as a number, which another replica passes to `add_from_peer`."""
         return 0
 
     def add_from_peer(self, key: bytes, score: int) -> None:
@@ -141,8 +146,9 @@ class S3FifoPolicy(EvictionPolicy):
     def on_evicted(self, key: bytes) -> None:
         """Stops tracking a key that the log has evicted.
 
-        If another replica chose the key, this one chooses a victim too, so that its queues advance alike. That is the
-        same key if both have seen the same uses. Any other one stays, as the first to go if this replica comes to lead.
+        If another replica chose the key, this replica chooses a victim too, so that their queues advance alike. Both
+        choose the same key if they have seen the same uses. Otherwise the local victim stays, and is evicted first if
+        this replica becomes leader.
         """
         queues = self.queues
         handle = queues.handle_of(key)
@@ -195,7 +201,9 @@ class S3FifoPolicy(EvictionPolicy):
         return max(0, self.queues.queue_of(handle) - CHOSEN) << _QUEUE_SHIFT | self.queues.marks[handle]
 
     def add_from_peer(self, key: bytes, score: int) -> None:
-        """Backfills a key by its `score`. One that is tracked already keeps the better queue and the higher count."""
+        """Adds a key with the queue and use count that another replica's `score` encodes. A key that is tracked already
+        gets the higher of the two counts, and the queue that is evicted later.
+        """
         queues, queue = self.queues, min(MAIN, CHOSEN + (max(0, score) >> _QUEUE_SHIFT))
         self._backfill(key, queue)
         handle = queues.handle_of(key)

@@ -31,20 +31,25 @@ from raftcache.statemachine.model.records import Records
 
 KEYS_END: Final = table_end(TABLE_DATA)
 BLOCK_KEYS: Final = 32
-"""The number of keys in a new block. A key takes 2 bytes and a block about 150, so small blocks waste memory."""
+"""The number of keys in a new block of fingerprints. A key takes 2 bytes and a block about 150, so small blocks waste
+memory.
+"""
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
 """The number of keys at which a block is split. Larger blocks would slow scans, which read two blocks."""
 PICK_BLOCKS_MAX = 256
-"""The most blocks that `pick_random` counts.
-
-Of more it samples every n-th from a random start, which is nearly uniform.
+"""The most blocks of fingerprints that `pick_random` looks at. If there are more, it samples every n-th from a random
+start, which is nearly uniform.
 """
 
 _digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
-    """The fingerprints of all stored keys. Keys here are record keys, with their table and namespace prefix."""
+    """A 16-bit hash (*fingerprint*) of every stored key, to detect keys that a damaged store hides. A *block* holds the
+    fingerprints of one range of keys.
+
+    Keys here are record keys, with their table and namespace prefix.
+    """
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -53,7 +58,7 @@ class Fingerprints:
         self._end = TABLE_DATA
         """The record key below which all keys are fingerprinted.
 
-        Invariant: `_starts` ascend from `TABLE_DATA` to below it.
+        Invariant: `_starts` ascend from `TABLE_DATA`, and lie below this key.
         """
         self._removed: dict[bytes, int] = {}
         """How many keys were removed from each block since `forget_removals`, by the block's first key.
@@ -61,7 +66,9 @@ class Fingerprints:
         All keys without a fingerprint yet count as one block.
         """
         self.tombstone_run_max = 0
-        """The highest count in `_removed`. It tells an emptied range of keys from scattered removals."""
+        """The most keys removed from one block since `forget_removals`. It tells an emptied range from scattered
+        removals.
+        """
 
     def __len__(self) -> int:
         """Returns the number of fingerprints, in time linear in the number of blocks."""
@@ -207,7 +214,7 @@ def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
 
 
 def _compare(keys: list[bytes], prints: str) -> None:
-    """Raises `Corruption` unless `keys` match `prints`. These have no order, so only count and sum are compared."""
+    """Raises `Corruption` unless `keys` match the unordered fingerprints `prints` in count and sum."""
     if len(keys) != len(prints) or (sum(map(_digest, keys)) - sum(map(ord, prints))) & 0xFFFF:
         raise _hidden_keys_error(f"{len(keys)} are found where {len(prints)} were written, or they are others")
 

@@ -45,7 +45,9 @@ class KeyQueues:
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
         self._pages = [_EMPTY_PAGE] * (queues // PAGE_KEYS + 1)
-        """The packed keys by handle. A handle that is not in use has the empty key."""
+        """The keys in the order of their handles, `PAGE_KEYS` to each `bytes` object. An unused handle has the empty
+        key.
+        """
         self._hashes = array("Q", [0] * queues)
         self._buckets = array("I", [NO_HANDLE])
         """The first handle in each bucket of the hash table."""
@@ -174,7 +176,7 @@ class KeyQueues:
         self._buckets[bucket] = handle
 
     def _grow(self) -> None:
-        """Adds one free handle, and one bucket that takes half the keys of an older one. No handle may be free yet."""
+        """Adds one free handle, and one bucket that takes half the keys of an older one. All handles must be in use."""
         self._free = len(self._hashes)
         for column in (self.marks, self._queues, self._older, self._newer, self._hashes, self._next):
             column.append(0)

@@ -98,7 +98,10 @@ class SortedKeyRuns:
 
 
 class Memtable:
-    """A write buffer in front of a `Records` store, with the same interface."""
+    """A write buffer in front of a `Records` store, with the same interface.
+
+    Writes go to the *active* table. `freeze` turns that into the *frozen* table, which `write_back` moves to the store.
+    """
 
     def __init__(self, stored: Records, checksums: RecordChecksums | None = None) -> None:
         """`checksums` may be left out if `stored` has no records of keys yet."""
@@ -245,7 +248,7 @@ class Memtable:
         return self.active_bytes + self.frozen_bytes
 
     def freeze(self) -> None:
-        """Makes the active table the frozen one, and starts an empty one. The last frozen table must be written back."""
+        """Makes the active table the frozen one, and starts an empty one. The previous frozen table must be empty."""
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()

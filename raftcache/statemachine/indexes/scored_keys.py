@@ -21,7 +21,10 @@ BLOCK_BYTES_MIN: Final = BLOCK_BYTES_MAX // 4
 
 
 class ScoredKeySet:
-    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time."""
+    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time.
+
+    An *item* is an encoded score and key. A *block* packs one range of items into a `bytes` object.
+    """
 
     def __init__(self) -> None:
         self.count = 0

@@ -29,7 +29,9 @@ IDLE_TICKS_MAX: Final = 600
 
 
 def cursor_of(key: bytes) -> int:
-    """Returns the cursor of a stored key. It is never 0, which ends a scan. Several keys may share a cursor."""
+    """Returns a key's scan cursor, made of its slot and hash. It is never 0, which ends a scan. Keys may share a
+    cursor.
+    """
     return (slot_of(key) << HASH_BITS | xxh3_64_intdigest(key) >> (64 - HASH_BITS)) or 1
 
 
