@@ -58,7 +58,7 @@ def page_record_key(prefix: bytes, number: int) -> bytes:
 
 
 def parse_page_key(key: bytes) -> tuple[bytes, int]:
-    """Splits the key of a page or a garbage record into its `page_prefix` and its page number."""
+    """Splits the key of a page, or of a list of unused pages, into its `page_prefix` and its page number."""
     return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
 
 
@@ -88,17 +88,17 @@ def check_root(root: bytes) -> None:
 
 
 def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
-    """Returns the key and the value of a garbage record that lists all pages of the collection with this root."""
+    """Returns the key and the value of a record that marks all pages of the collection with this root for deletion."""
     return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, last_page_number_of(root) + 1)])
 
 
 def encode_ranges(ranges: list[PageRange]) -> bytes:
-    """Returns the value of a garbage record that lists `ranges`."""
+    """Encodes ranges of unused page numbers as the value of a record in `GARBAGE`."""
     return b"".join([_RANGE.pack(lo, hi) for lo, hi in ranges])
 
 
 def decode_ranges(value: bytes) -> list[PageRange]:
-    """Returns the ranges that the `value` of a garbage record lists."""
+    """Returns the ranges of unused page numbers that the `value` of a record in `GARBAGE` lists."""
     return list(_RANGE.iter_unpack(value))
 
 

@@ -42,7 +42,7 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
 
 
 def record_footprint(key_bytes: int, record: bytes) -> int:
-    """Returns the footprint of a stored key, given its length and its record."""
+    """Returns the bytes that a key counts for in a quota, given its length and its record."""
     if not record[1]:
         return footprint(key_bytes, len(record) - RECORD_BYTES_MIN)
     at = value_offset(record)
@@ -54,7 +54,7 @@ def record_footprint(key_bytes: int, record: bytes) -> int:
 
 
 def collection_footprint(key_bytes: int, root: bytes) -> int:
-    """Returns the footprint of a key that holds the collection with this root, including all its pages."""
+    """Returns the quota bytes of a key that holds the collection with this root, including all its pages."""
     return footprint(key_bytes, 0) + int.from_bytes(root[1:9], "big")
 
 

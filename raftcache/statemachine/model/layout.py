@@ -57,7 +57,9 @@ SLIDING: Final = 0x02
 COLLECTION: Final = 0x04
 """The record flag which says that the value is the root of a collection (see `collection_records`)."""
 LONG_KEY: Final = 0x08
-"""The record flag which says that the key is folded. Its length (u32) and the whole key then precede the value."""
+"""The record flag which says that the key is too long for LMDB, and is stored under a shortened form. Its length (u32)
+and the whole key then precede the value.
+"""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size

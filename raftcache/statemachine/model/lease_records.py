@@ -35,9 +35,9 @@ LOCK_CLAIMS_MAX: Final = 1024
 LOCK_VALUE_BYTES_MAX: Final = 1024
 """The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
 FENCE_TTL_MS: Final = 30 * 86_400_000
-"""How long a slot remembers a lock's highest token after the last guarded command.
+"""How long a slot remembers a lock's highest fencing token after the last command that presented a token.
 
-Otherwise old locks would take space for ever.
+Without a limit, old locks would take space for ever.
 """
 FENCE_TOKEN_BYTES: Final = 8
 """The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
@@ -115,7 +115,9 @@ def decode_members(listed: bytes) -> list[LeasedKey]:
 
 
 def measure_members(listed: bytes, joining: list[LeasedKey]) -> tuple[int, int]:
-    """Returns the keys and bytes that a lease's key list would have after adding those of `joining` that it lacks."""
+    """Returns the key count and byte size that a lease's encoded key list would have with the keys `joining` added.
+    Keys that are already `listed` count once.
+    """
     added = [item for item in map(_encode_member, joining) if _SEPARATOR + item not in listed]
     return listed.count(_SEPARATOR) - 1 + len(added), len(listed) + sum(map(len, added))
 

@@ -53,7 +53,7 @@ SHOWN_BYTES = 64
 
 
 def session_limits_of(stored: dict[str, int]) -> LimitsSection:
-    """Returns the default limits with the session limits that the cluster metadata has `stored`.
+    """Returns the default limits, overridden by `stored`: the session limits from the cluster metadata, by name.
 
     Raises: `ConfigError` if one is out of range, or if one session may cache more reply bytes than all together.
     """

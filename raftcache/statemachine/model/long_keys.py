@@ -26,7 +26,7 @@ PLAIN_KEY_BYTES_MAX: Final = 448
 """The longest key that is stored as it is. It is part of the format."""
 _DIGEST_CHARACTERS: Final = 40
 FOLDED_KEY_BYTES: Final = PLAIN_KEY_BYTES_MAX + _DIGEST_CHARACTERS + 2
-"""The length of the stored key of every longer key."""
+"""The length of the shortened form under which a key longer than `PLAIN_KEY_BYTES_MAX` is stored."""
 _FOLDS_CACHED: Final = 64
 """How many long keys are cached with their stored keys. It is as many keys of the maximum length as fit into a
 transaction of 4 MiB. A write needs its stored key several times, and computing that takes about 6 ms for each MiB.
@@ -34,7 +34,7 @@ transaction of 4 MiB. A write needs its stored key several times, and computing 
 
 
 def stored_key(key: bytes) -> bytes:
-    """Returns `key` itself, or its folded form if it is long. Both lie in the same slot."""
+    """Returns the form under which `key` is stored: itself, or its beginning and a hash if it is long. The slot stays."""
     return key if len(key) <= PLAIN_KEY_BYTES_MAX else _fold(key)
 
 
@@ -57,7 +57,7 @@ def stored_range(lo: bytes, hi: bytes | None) -> tuple[bytes, bytes | None]:
 
 @lru_cache(maxsize=_FOLDS_CACHED)
 def _fold(key: bytes) -> bytes:
-    """Returns the stored key of a key that is longer than `PLAIN_KEY_BYTES_MAX`."""
+    """Returns the shortened form under which a key longer than `PLAIN_KEY_BYTES_MAX` is stored."""
     # A `{tag}` within the first bytes decides both slots. Otherwise the stored key is hashed whole, provided that the
     # added bytes close no brace.
     head = scan_order(key)

@@ -19,7 +19,7 @@ _OUTCOME: Final[DataclassFormat[Result | SentError]] = DataclassFormat(
     "a result", dict(enumerate([SentError, *get_args(Result)]))
 )
 _PLAIN: Final = Struct(">xQ")
-"""The response to a write whose result `is_plain`: a zero byte and the revision. This layout halves its CPU time."""
+"""The encoding of a write result that carries only a revision: a zero byte and the revision. It halves the CPU time."""
 _PLAIN_BYTES: Final = _PLAIN.size
 
 

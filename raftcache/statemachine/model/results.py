@@ -184,7 +184,9 @@ class ListKeysResult:
     revision: Revision
     entries: list[KeyEntry]
     next_cursor: int
-    """The start of the next page. It is `ListKeys.hi` after the last, and `ListKeys.lo` while the index is built."""
+    """The cursor of the next page. It is `ListKeys.hi` after the last page, and `ListKeys.lo` while the shard is still
+    building its `SlotIndex`.
+    """
 
 
 @dataclass(slots=True)
@@ -238,7 +240,7 @@ class TransactionResult:
 
 @dataclass(slots=True)
 class CommitResult:
-    """The result of an optimistic commit, which has not `succeeded` after a conflict."""
+    """The result of an optimistic commit. `succeeded` is false if a key that it read has changed."""
 
     revision: Revision
     succeeded: bool = True
@@ -310,7 +312,7 @@ class SessionResult:
 
 @dataclass(slots=True)
 class CloseSessionResult:
-    """The result of closing a client session. `found` says whether the requester had it."""
+    """The result of closing a client session. `found` says whether it existed and belonged to the requesting user."""
 
     revision: Revision
     found: bool

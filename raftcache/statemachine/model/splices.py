@@ -25,7 +25,9 @@ wherever it is, and therefore get a splice of their own.
 
 
 def splices_between(old: bytes, new: bytes) -> bytes:
-    """Returns the encoded splices that turn `old` into `new`. They are short if the two differ in one place."""
+    """Returns the encoded splices (byte edits) that turn `old` into `new`. They are short if the two differ in one
+    place.
+    """
     shorter = min(len(old), len(new))
     if shorter <= _HEAD_BYTES + 2 * _SPLICE_BYTES:
         return xxh32_digest(old) + _SPLICE.pack(0, len(old), len(new)) + new
@@ -37,7 +39,7 @@ def splices_between(old: bytes, new: bytes) -> bytes:
 
 
 def apply_splices(old: bytes, splices: bytes) -> bytes:
-    """Returns the bytes that the encoded `splices` make of `old`.
+    """Returns `old` with the encoded byte edits `splices` applied.
 
     Raises: `InvalidRequest` if they are malformed, or were made for other bytes than `old`.
     """

@@ -16,9 +16,9 @@ from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 SPANS_PER_RANGE_MAX: Final = 16
-"""The most spans that a token may have for one slot range of a shard.
+"""The most parts into which a watch's resume token may divide one slot range of a shard.
 
-A token has several if it comes from a node that knows of more splits, and each costs time for every event.
+A token has several if it comes from a node that knows of more splits. Each part costs time for every event.
 """
 
 _VERSION: Final = 1
@@ -63,9 +63,10 @@ class WatchPosition:
         return WatchPosition(cluster, spans, namespace)
 
     def within(self, ranges: SlotRanges) -> list[RevisionSpan]:
-        """Returns the spans, cut to the slot `ranges` of one shard. They must be sorted, as `decode` returns them.
+        """Returns the parts of `spans` that lie in one shard's slot `ranges`. `spans` must be sorted, as after
+        `decode`.
 
-        Raises: `InvalidRequest` if they do not cover all these slots, or are too fragmented.
+        Raises: `InvalidRequest` if the spans do not cover all these slots, or are too fragmented.
         """
         spans = self.spans
         cut = [
