@@ -216,7 +216,7 @@ class Lock(LeaseOperation):
         return LOCK_VALUE_BYTES_MAX
 
     def execute(self, table: KeyTable) -> Result:
-        """Grants no lease if the lock's queue is full, or if `if_free` is set and the lock is held."""
+        """Grants a lease in the lock's queue, unless the queue is full, or `if_free` is set and the lock is held."""
         lock = lock_key(self.namespace, self.name)
         if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
             return _lock_result(table, lock, 0)

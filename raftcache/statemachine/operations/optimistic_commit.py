@@ -77,8 +77,8 @@ class OptimisticCommit(Operation):
     replies: list[tuple[SessionStamp, bytes]]
     namespace: U32 = DEFAULT_NAMESPACE
     key_set: KeySetTag = b""
-    """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
-    tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
+    """The expected prefix of `NamespaceTable.key_set_tag_of`, which changes whenever a key is created or removed. It is
+    b"" if the transactions have neither listed nor counted keys.
     """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -171,7 +171,8 @@ class CheckUnchanged(Operation):
     next_key: bytes = b""
     """A key that the caller will read next, or empty. It is not compared, and only counts towards the hot keys."""
     key_set: KeySetTag = b""
-    """As `OptimisticCommit.key_set`."""
+    """The expected prefix of `NamespaceTable.key_set_tag_of`, which detects created or removed keys; b"" for no check.
+    """
 
     @staticmethod
     def writes() -> bool:
@@ -182,7 +183,7 @@ class CheckUnchanged(Operation):
         return False
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one read key range for each key that is compared, or for `next_key` if there is one."""
+        """Returns a read access to `next_key` if it is set, and otherwise one to each key in `seen`."""
         return _reads_of([(self.next_key, b"")] if self.next_key else self.seen, self.namespace)
 
     def request_bytes(self) -> int:

@@ -90,7 +90,9 @@ class Transaction(Operation):
     def _check_branch(
         self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: LimitsSection, *, internal: bool
     ) -> int:
-        """Validates one branch, notes its slots in `key_by_slot`, and returns the bytes of its keys and values."""
+        """Validates one branch, and returns the bytes of its keys and values. It adds one key of each slot to
+        `key_by_slot`.
+        """
         size = 0
         written: dict[bytes, None] = {}
         for operation in branch:

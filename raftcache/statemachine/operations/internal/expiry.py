@@ -26,7 +26,9 @@ class Expire(MaintenanceOperation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
-        """Ending leases is left in `table.pending_work`, which the state machine runs next."""
+        """Removes the expired keys. For leases it leaves that to `table.pending_work`, which the state machine runs
+        next.
+        """
         keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == LEASES:

@@ -37,7 +37,7 @@ from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 
 def split_copy_checksum(record_count: int, state_hash: int) -> bytes:
-    """Returns the bytes by which a child is compared with its part of the parent."""
+    """Encodes a record count and a state hash as the checksum by which a child is compared with its part of the parent."""
     return record_count.to_bytes(8, "big") + state_hash.to_bytes(HASH_BYTES, "big")
 
 
@@ -78,12 +78,13 @@ class ImportRecords(SplitOperation):
     number: int
     """The position of this command among those for the child, counted from 1."""
     revision: Revision
-    """The parent's revision when the records were read. No record may be newer than its shard."""
+    """The parent's revision when the records were read. The child adopts it, as no record may be newer than its shard.
+    """
     record_keys: list[bytes]
     records: list[bytes]
     """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""
     checksum: bytes | None = None
-    """The `split_copy_checksum` that the child must have afterwards, or None if more will come."""
+    """The `split_copy_checksum` that the child must have afterwards, or None if more records will follow."""
 
     def check_fields(self) -> None:
         """Raises `ValueError` unless each key has a record."""
@@ -97,7 +98,7 @@ class ImportRecords(SplitOperation):
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
     ) -> InternalResult | Failure:
-        """A duplicate of the previous command writes nothing, and gets the same result."""
+        """Stores the records. A duplicate of the previous command writes nothing, and gets the same result."""
         is_next = self.number == ownership.import_number + 1
         in_sequence = is_next or self.number == ownership.import_number
         if ownership.phase is not ShardPhase.FILLING or ownership.import_term not in (0, self.term) or not in_sequence:

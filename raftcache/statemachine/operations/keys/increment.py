@@ -49,7 +49,7 @@ class Increment(TimedWrite):
         return slot
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Only an increment that a bound refuses returns a value: the digits of the current number."""
+        """Returns 0 without a minimum or maximum. Otherwise a refusal may return the digits of the current number."""
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
     def evaluate(self, state: WriteSet) -> IncrementResult | OutOfBoundsResult:

@@ -14,17 +14,18 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _FREED_PAGE_BYTES: Final = 8
-"""The bytes that a freed page counts for. A number above 32 bits takes one more when it is encoded."""
+"""The bytes that a freed page's number adds to the size of a request. A number above 32 bits really takes one more."""
 _SPLICED_PAGE_BYTES: Final = 15
-"""The most bytes that a changed page takes beyond its splices when it is encoded."""
+"""The most bytes that a changed page takes in an encoded request, beyond its byte edits."""
 
 
 @dataclass(slots=True)
 class PutCollection(KeyOperation):
-    """An operation that stores a new version of a collection under `key`: its root and the pages that have changed.
+    """An operation that stores a new version of a collection under `key`: its root, and *splices* (byte edits) for the
+    pages that have changed.
 
-    It is valid only inside an `OptimisticCommit` that requires the key from which the collection was read to be
-    unchanged, because its splices refer to the pages of that version. Result: a `WriteResult`.
+    The splices fit only the version that was read. So the operation is valid only inside an `OptimisticCommit` that
+    requires the key of that version to be unchanged. Result: a `WriteResult`.
     """
 
     key: bytes

@@ -21,5 +21,5 @@ class TimedWrite(KeyOperation):
         return KeyOperation.check_key(self, limits, internal=internal)
 
     def lifetime_if_new(self, state: WriteSet, entry: KeyEntry | None) -> Lifetime:
-        """Returns the lifetime after an in-place update: this write's TTL for a new key, and else the key's own."""
+        """Returns the lifetime that this write's TTL gives a new key, or the current lifetime of an existing `entry`."""
         return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

@@ -83,7 +83,9 @@ class ListKeys(KeyspaceRead):
     namespace: U32
 
     def read(self, table: KeyTable) -> ListKeysResult:
-        """First builds a further part of the `SlotIndex`, and returns an empty page while that is incomplete."""
+        """Returns one page of keys. While the `SlotIndex` is incomplete, each call extends it and returns an empty
+        page.
+        """
         order = table.slot_indexes.get(self.namespace)
         if order is None:
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
