@@ -113,7 +113,7 @@ class KeyTable:
     """The keys of one shard, in all namespaces.
 
     It reads and writes their records, hides expired keys, checks quotas, and keeps the state hash and all indexes up to
-    date.
+    date. A *stored key* is a key as the store holds it: unchanged, or shortened with a hash if it is long.
     """
 
     def __init__(
@@ -125,9 +125,8 @@ class KeyTable:
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
-        """The revision to which a restore, or the opening after a split, has jumped since the state was loaded, or 0.
-
-        A watch cannot resume across it.
+        """The revision to which the shard jumped in a restore, or when it opened after a split. It is 0 if neither has
+        happened since the state was loaded. A watch cannot resume across the jump.
         """
         self.usage = usage
         """The keys and bytes that each namespace holds, by namespace number."""
@@ -153,18 +152,20 @@ class KeyTable:
         self.clock_ms = 0
         """The shard time in milliseconds, as of the last applied entry."""
         self.time_of_day_ms = 0
-        """The lower bound of the wall-clock time that the entry being applied states, in milliseconds since 1970."""
+        """The earliest wall-clock time at which the current entry can have been proposed, in milliseconds since 1970.
+        """
         self.ahead_ms = 0
         """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
         self.read_hid_expired_key = False
-        """Whether the current read has hidden a key that is expired only because of `ahead_ms`."""
+        """Whether the current read has hidden a key that has expired by the reader's time, but not yet by `clock_ms`.
+        """
         self.changed_locks: dict[bytes, None] = {}
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
         """One byte for each slot, which is 1 if the shard owns that slot."""
         self.is_filling = False
-        """Whether a split is still copying records into this shard. Each then arrives by itself, so that writing one
-        must change no other, and subscribers are told nothing.
+        """Whether a split is still copying records into this shard. Every record is copied separately, so writing one
+        must then change no other. Subscribers are told nothing.
         """
         self.changes: ChangeList | None = None
         """The changes made by the current step of apply, or None if there are no subscribers."""
@@ -219,7 +220,7 @@ class KeyTable:
         return None if entry is None else self.if_alive(entry)
 
     def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Like `get`, but returns an expired entry too."""
+        """Returns the entry of `key` even if it has expired, or None if it is absent. It raises as `get` does."""
         if len(key) <= PLAIN_KEY_BYTES_MAX:
             return self.get_by_stored_key(key, namespace)
         self.work_bytes += LONG_KEY_WORK * len(key)
@@ -227,7 +228,7 @@ class KeyTable:
         return entry if entry is not None and entry.key == key else None
 
     def get_by_stored_key(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Like `stored`, but takes a stored key."""
+        """Returns the entry under the stored key `key` even if it has expired, or None. It raises as `get` does."""
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
@@ -380,7 +381,9 @@ class KeyTable:
     def put(
         self, keys: list[bytes], values: list[bytes], ttl_ms: int, namespace: int, slots: list[Slot], pause_at: int
     ) -> int:
-        """Like `write`, for puts that share one fixed TTL and each take their own revision."""
+        """Writes keys with one fixed TTL, each at its own revision, and returns how many. It may stop early, like
+        `write`.
+        """
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
         return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
 
@@ -704,7 +707,9 @@ class KeyTable:
         return self.get(key_of(lease), LEASES) is not None
 
     def lease_members(self, lease: int) -> bytes:
-        """Returns the encoded list of the whole keys that are attached to `lease`. It reads none of their values."""
+        """Returns the encoded list of the keys, unshortened, that are attached to `lease`. It reads none of their
+        values.
+        """
         entry = self.stored(key_of(lease), MEMBERS)
         return NO_MEMBERS if entry is None else entry.value
 
@@ -731,12 +736,14 @@ class KeyTable:
             yield
 
     def lock_claims(self, lock: bytes) -> list[int]:
-        """Returns the leases in the queue with this `lock_key`, oldest first. Some may have expired."""
+        """Returns the leases that hold or wait for the lock with this `lock_key`, oldest first. Some may have expired."""
         entry = self.stored(lock, LOCKS)
         return [] if entry is None else decode_claims(entry.value)
 
     def set_lock_claims(self, lock: bytes, leases: list[int]) -> None:
-        """Stores the queue with this `lock_key`, or deletes it if it is empty, and notes it in `changed_locks`."""
+        """Stores `leases` as the queue of `lock`, a `lock_key`, and notes it in `changed_locks`. An empty queue is
+        deleted.
+        """
         if leases:
             self.put_record(lock, LOCKS, encode_claims(leases))
         else:

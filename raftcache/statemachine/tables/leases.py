@@ -67,9 +67,9 @@ def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms,
 
 
 def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTerms:
-    """Returns the terms of a lease that `requester` may renew and attach keys to.
+    """Returns the parameters of a lease that `requester` may renew and attach keys to.
 
-    Raises: `LeaseExpired` where `find` returns None, with one message for all cases.
+    Raises: `LeaseExpired` if the lease is gone or not usable by `requester`, with one message for all cases.
     """
     found = find(table, lease, requester)
     if found is None:
@@ -80,7 +80,8 @@ def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTe
 
 
 def grant(table: KeyTable, terms: LeaseTerms) -> int:
-    """Creates a lease in the slot of the key in `terms`, queues it for that lock if it is a claim, and returns its id.
+    """Creates a lease in the slot of `terms.key`, and returns its id. A lease that claims a lock joins the lock's
+    queue.
 
     It takes a new revision, which becomes part of the id.
     """
@@ -101,7 +102,9 @@ def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
 
 
 def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
-    """Returns the lifetime of a lease that is granted or renewed now, and notes that of a claim for `locked_for_ms`."""
+    """Returns the lifetime of a lease that is granted or renewed now. If the lease claims a lock, its namespace's
+    `locked_until_ms` is extended to that expiry.
+    """
     expiry_ms = table.clock_ms + terms.ttl_ms
     if terms.is_claim and terms.namespace and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
         stats.locked_until_ms = max(stats.locked_until_ms, expiry_ms)
@@ -178,5 +181,5 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
 
 
 def store_fence(table: KeyTable, key: bytes, value: bytes) -> None:
-    """Stores the record that `check_fence` has returned, so that the slot refuses lower tokens from now on."""
+    """Stores a lock's highest fencing token, as `check_fence` returned it, so that the slot refuses lower tokens."""
     table.put_record(key, FENCES, value, Lifetime(table.clock_ms + FENCE_TTL_MS))

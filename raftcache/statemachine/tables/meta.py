@@ -108,11 +108,11 @@ class AppliedState(MetaRecord):
     session_hash_bytes: _HashBytes = bytes(HASH_BYTES)
     """The sum modulo 2^128 of the hashes of all session records. It is meaningless unless `complete` is set."""
     metadata_hash: bytes
-    """The `hash_metadata` of the same flush."""
+    """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
 
     @property
     def state_hash(self) -> int:
-        """The hash over all keys as a number, which is too large for MessagePack."""
+        """The hash over all keys as a number. It is stored as bytes, because it is too large for a MessagePack integer."""
         return int.from_bytes(self.state_hash_bytes)
 
     @property
@@ -210,11 +210,11 @@ class ShardUsage(MetaRecord):
     stated it.
     """
     counts: dict[U32, tuple[U64, U64, U64]]
-    """The fields of each non-empty `NamespaceUsage`, by ascending namespace number."""
+    """Maps the number of each non-empty namespace, ascending, to `(keys, quota bytes, keys with a TTL)`."""
 
     @staticmethod
     def of(time_of_day_ms: int, usage: dict[int, NamespaceUsage]) -> "ShardUsage":
-        """Returns the record of `usage`, which is the same on all replicas."""
+        """Builds the record from `usage`, which is keyed by namespace number. The result is the same on all replicas."""
         counts = {number: (of.keys, of.record_bytes, of.expiring) for number, of in sorted(usage.items()) if of.keys}
         return ShardUsage(time_of_day_ms, counts)
 
@@ -234,7 +234,7 @@ class ShardNamespaces(MetaRecord):
 
     allocation: QuotaAllocation
     stats: dict[U32, NamespaceStats]
-    """The counters by namespace number, unless all of a namespace are 0."""
+    """The counters by namespace number. A namespace whose counters are all 0 is left out."""
 
 
 def hash_metadata(records: Records) -> bytes:

@@ -59,7 +59,7 @@ class QuotaDemand:
     wanted_ms: int = 0
     """The shard time at which a write last lacked quota.
 
-    `wanted_bytes` and `wanted_keys` say how much, until a write finds it.
+    `wanted_bytes` and `wanted_keys` say how much it wanted. They are reset once a write of that size fits.
     """
     victim_bytes: int = 0
     """The moving average of the quota bytes of recently evicted keys, or 0 before the first eviction."""
@@ -87,7 +87,7 @@ class NamespaceTable:
         # Each operation looks into the next two. Compiled code reads them faster than the fields of `shares`.
         self.default_ttls_ms: dict[int, int] = {}
         self._usable_since: dict[int, int] = {}
-        """The `renamed_epoch` of each namespace that is not suspended."""
+        """Maps the number of each namespace that is not suspended to the epoch of its last rename, or 0."""
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
@@ -166,8 +166,8 @@ class NamespaceTable:
     # --- Quota checks -------------------------------------------------------------------------------------------------
 
     def refusal(self, number: int, epoch: int = ANY_EPOCH) -> Failure | None:
-        """Returns why a request cannot use the namespace `number`, or None if it can. `epoch` is that of the list in
-        which the number was looked up.
+        """Returns why a request cannot use the namespace `number`, or None if it can. `epoch` is the version of the
+        namespace list in which the sender looked the number up.
         """
         if number < FIRST_NAMED_NAMESPACE:
             return None
@@ -230,7 +230,7 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes the allocation and the counters, unless all still have the values of a new shard."""
+        """Stores the namespaces with their quota shares and counters, unless all still have the values of a new shard."""
         stats = {number: of for number, of in self.stats.items() if of != NamespaceStats()}
         if stats or self.allocation != FIRST_ALLOCATION:
             ShardNamespaces(self.allocation, stats).store(records)

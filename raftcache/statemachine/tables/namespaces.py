@@ -16,7 +16,7 @@ DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
 ANY_EPOCH: Final = UNLIMITED
-"""Stands for no epoch. It is later than that of any list of namespaces, so no rename refuses a request which has it."""
+"""An epoch later than that of any list of namespaces. A request with it is never refused because of a rename."""
 
 _AsciiName = Annotated[str, Meta(max_length=255, pattern=r"^[\x00-\x7f]*$")]
 
@@ -49,9 +49,10 @@ class Namespace:
     default_ttl_ms: U64 = 0
     """The TTL of a key whose write names none, or 0 if such keys never expire."""
     renamed_epoch: U64 = 0
-    """The epoch of the list of namespaces at which it was last renamed, or 0 if it never was."""
+    """The epoch of the list of namespaces at which this namespace was last renamed, or 0 if it never was."""
     suspended_epoch: U64 = 0
-    """The epoch since which it serves no request, because it is about to lose its name, or 0 if it serves."""
+    """The epoch at which the namespace was suspended because it is about to lose its name, or 0 if it is not suspended.
+    """
 
     def limits(self) -> tuple[int, int]:
         """Returns its quotas of bytes and of keys."""
@@ -81,7 +82,9 @@ class QuotaAllocation:
     epoch: U64
     """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: U32
-    """The lowest `serial_of` that a new namespace can get. A lower one that is not in `shares` was dropped."""
+    """The lowest number, without the bit `PINNED`, that a new namespace can get. A namespace with a lower number that
+    is not in `shares` was dropped.
+    """
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
     token_floor: U64 = 0

@@ -44,7 +44,10 @@ class PageUpdate:
 
 
 class PageDeleter:
-    """Deletes pages for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes."""
+    """Deletes pages for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes.
+
+    A *garbage record* lists unused pages to delete later. The argument `prefix` is a collection's `page_prefix`.
+    """
 
     def __init__(self, table: KeyTable, pages_max: int) -> None:
         self._table = table

@@ -16,7 +16,7 @@ class SessionRecord(Packed):
     used_index: Unsigned[Index]
     used_position: U32
     replies: dict[U64, bytes | U64]
-    """The cached replies in log order, which decoding keeps."""
+    """Maps sequence numbers to cached replies: encoded results, or just revisions. Decoding keeps their log order."""
 
 
 SESSION_RECORD: Final = VersionedFormat("a session record", SessionRecord, version=SESSION_VERSION)

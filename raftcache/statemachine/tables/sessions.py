@@ -363,7 +363,7 @@ class SessionTable:
         return session
 
     def cache_run_replies(self, session: ShardSession, sequence: int, revision: int, count: int) -> None:
-        """Caches the replies of `count` successful puts, numbered from `sequence`, which followed `revision`."""
+        """Caches the replies of `count` successful puts, numbered from `sequence`, with revisions from `revision + 1`."""
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
@@ -381,7 +381,9 @@ class SessionTable:
         )
 
     def _refuse(self, session: ShardSession, sequence: int) -> Failure:
-        """Returns the failure for a sequence number outside the window, or for a session with too many reply bytes."""
+        """Returns the failure for a write whose `sequence` is already acknowledged or too far ahead, or whose session
+        caches too many reply bytes.
+        """
         first, limits = session.first_unacked, self._limits
         if sequence < first:
             why = f"its reply was acknowledged: every number below {first} was"
@@ -592,7 +594,7 @@ def session_key(session_id: int) -> bytes:
 
 
 def _encode(session: ShardSession) -> bytes:
-    """Returns the body of a session's stored record. Its runs must be unfolded."""
+    """Returns the body of a session's stored record. Call `session.unfold_runs` first."""
     return SESSION_RECORD.encode(
         SessionRecord(session.owner, session.first_unacked, session.used_index, session.used_position, session.replies)
     )

@@ -85,7 +85,9 @@ class HashPage:
 
 
 class StateHash:
-    """The `SlotHash` of each slot in a shard. A writer updates the one that `touch` returns."""
+    """The record count and checksum sum (`SlotHash`) of each slot in a shard. A writer updates the one that `touch`
+    returns. A *page* here is a `HashPage`: adjacent slots that are stored as one record.
+    """
 
     def __init__(self) -> None:
         self._pages: list[HashPage | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
