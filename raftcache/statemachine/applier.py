@@ -47,9 +47,10 @@ _STAMP_NOT_NEW = Failure(
 
 
 class EntryApplier:
-    """Applies commands, and answers their retries from the sessions.
+    """Applies commands, and answers their retries from the sessions. A *stamp* is a write's session id and sequence
+    number.
 
-    Its generators append to `results`, and yield when the work has reached `pause_at`. In all methods, `index` is the
+    The generators append to `results`, and yield when the work has reached `pause_at`. In all methods, `index` is the
     entry's index, and `position` the command's position in it.
     """
 
@@ -120,7 +121,8 @@ class EntryApplier:
     def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
         """Executes `commit` unless one of its transactions was executed before, and caches the reply of each.
 
-        Each stamp takes a position of its own, because the positions keep the order of the sessions across a restart.
+        Each transaction takes its own position in the entry, because a restart orders the sessions by the position of
+        their last use.
         """
         alone = len(commit.replies) == 1
         sessions: list[ShardSession] = []
@@ -159,16 +161,16 @@ class EntryApplier:
         return cached if digest is None else retry_refusal(operation, digest) or cached
 
     def _cache_reply(self, session: ShardSession, operation: Operation, stamp: SessionStamp, result: Result) -> None:
-        """Keeps `result` for the retries of `operation`, if it is final."""
+        """Caches `result` for the retries of `operation`, unless it is a failure that a retry may overcome."""
         if self._is_final(result):
             digest = digest_of_operation(operation) if is_compared(stamp) and not is_plain(result) else b""
             self._sessions.cache_reply(session, stamp.sequence, result, digest)
 
     def _is_final(self, result: Result) -> bool:
-        """Returns whether the client's session keeps `result` as the reply to all other attempts of the write.
+        """Returns whether the client's session caches `result` as the reply to all other attempts of the write.
 
-        It keeps `WrongShard` too, because another attempt may name another slot if its namespace has changed. A shard
-        that is not open refuses every attempt anyway.
+        An open shard caches even `WrongShard`, because another attempt may name another slot if its namespace has
+        changed. A shard that is not open caches no failure, because it refuses every attempt anyway.
         """
         return type(result) is not Failure or (self._executor.is_open and result.reason != Unavailable.reason)
 
@@ -195,7 +197,7 @@ class EntryApplier:
             self._cache_reply(session, operation, stamp, results[-1])
 
     def _apply_deletes(self, deletes: DeleteKeys, results: list[Result]) -> Iterator[None]:
-        """Deletes the keys of `deletes`, while reads wait."""
+        """Deletes the keys of `deletes`. Reads wait during its pauses, so that it appears atomic."""
         table = self._keys
         if failure := table.namespaces.refusal(deletes.namespace, self.namespaces_epoch):
             results.append(failure)

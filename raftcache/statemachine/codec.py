@@ -185,7 +185,7 @@ def _is_simple(put: Put) -> bool:
 
 
 def _encode_packed(parts: list[bytes], command: Command, flags: int) -> None:
-    """Appends a command that is no plain put to `parts`."""
+    """Appends `command` to `parts` in the general encoding, which serves all commands but plain puts."""
     body, stamp = encode_operation(command.operation), command.stamp
     tag = TAG_BY_OPERATION[type(command.operation)]
     parts.append(_head(tag, flags if stamp is None else flags | _STAMPED, command.slot, 0, len(body)))
@@ -279,7 +279,10 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
 
 
 def _as_flagged(command: Command, flags: int) -> Command | PutRun:
-    """Returns a packed `command`, or the run that it stands for. Raises: `MalformedBytes` if `flags` do not fit it."""
+    """Returns the decoded `command`, as a `PutRun` if its header's `flags` mark its puts as separate commands.
+
+    Raises: `MalformedBytes` if the flags are invalid for this command.
+    """
     operation, stamp = command.operation, command.stamp
     options = flags & ~_STAMPED
     if options == _PACKED:

@@ -77,8 +77,10 @@ class OperationExecutor:
         self._follow_phase()
 
     def execute(self, command: Command, index: Index, position: int, namespaces_epoch: int) -> Result:
-        """Checks and executes the command at `position` in the entry `index`, whose namespace was looked up in the list
-        with `namespaces_epoch`. `PutMany` and `DeleteKeys` may pause, so `EntryApplier` executes those.
+        """Checks and executes the command at `position` in the entry `index`. `namespaces_epoch` is the version of the
+        namespace list with which the command was made.
+
+        `PutMany` and `DeleteKeys` may pause, so `EntryApplier` executes those.
         """
         operation, keys = command.operation, self._keys
         # Most writes of a cache are plain puts.

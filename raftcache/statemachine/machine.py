@@ -234,7 +234,7 @@ class StateMachine:
 
     @property
     def key_count(self) -> int:
-        """Like `record_count`, but without the pages of collections and the lists of unused pages."""
+        """The number of stored keys in all namespaces, including expired ones. The pages of collections do not count."""
         return self.record_count - self.keys_in(PAGES) - self.keys_in(GARBAGE)
 
     def keys_in(self, namespace: int) -> int:
@@ -371,8 +371,8 @@ class StateMachine:
 
     @property
     def changed_locks(self) -> dict[bytes, None]:
-        """The `lock_key` of each lock whose holder or waiters have changed since the caller last cleared this dict, so
-        that it can wake the requests that wait for them.
+        """The locks, by `lock_key`, whose holder or waiters have changed. The caller wakes the requests that wait for
+        these locks, and clears the dict.
         """
         return self._keys.changed_locks
 
@@ -419,14 +419,16 @@ class StateMachine:
         self.write_back.finish()
 
     def _position(self) -> FlushedPosition:
-        """Returns the position of a flush that begins now."""
+        """Returns the applied index, term and Raft configuration, which a flush that begins now would store."""
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
     # --- Detection of damage ------------------------------------------------------------------------------------------
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether every key that a damaged store hides is detected. After a load, that takes `extend_fingerprints`."""
+        """Whether every key that a damaged store hides is detected. It is false after a load, until
+        `extend_fingerprints` has caught up.
+        """
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:

@@ -40,10 +40,10 @@ _OTHER_NAMESPACE: Final = Failure(
 
 
 def is_compared(stamp: SessionStamp) -> bool:
-    """Returns whether a retry with this stamp is compared with its first attempt, as in the sessions of users.
+    """Returns whether a retry with this stamp must have the same type of operation and keys as its first attempt.
 
-    Anonymous sessions are exempt, because they exist only while access control is off. So are those of the Redis
-    server, which numbers its writes itself and may retry a command as another operation.
+    That holds in the sessions of users. Anonymous sessions are exempt, because they exist only while access control is
+    off. So are those of the Redis server, which numbers its writes itself and may retry a command as another operation.
     """
     return stamp.user != NO_USER and stamp.user != REDIS_SERVER
 

@@ -25,7 +25,7 @@ class SplitCopyBatch:
     """One step of a split's copy: some records of the shard, divided between its two children by their slots."""
 
     def __init__(self, table: KeyTable, tracker: SplitCopyTracker, at: Slot, bytes_max: int = 1 << 40) -> None:
-        """`at` is the first slot of the second child. `bytes_max` caps the argument of that name in both methods."""
+        """`at` is the first slot of the second child. `bytes_max` caps each call of `add_changed` and `add_next`."""
         self.parts = (SplitRecords([], []), SplitRecords([], []))
         """The records for the first and for the second child."""
         self._table = table

@@ -100,7 +100,7 @@ def verify(records: Records) -> VerificationReport:
 def _compare(
     records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int
 ) -> None:
-    """Compares the stored metadata with what the scan has computed, and adds each mismatch to `found`."""
+    """Compares the stored metadata with the values recomputed from the records, and adds each mismatch to `found`."""
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
     if not state.complete:

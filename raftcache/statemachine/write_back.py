@@ -38,11 +38,13 @@ class FlushedPosition:
 
 
 class WriteBack:
-    """Stores the memtable, and for a flush also the state hash and the sessions."""
+    """Moves the memtable's buffered writes to the store in short steps. A *flush* also stores the state hash and the
+    sessions, which makes the stored state consistent.
+    """
 
     def __init__(self, keys: KeyTable, records: Memtable, sessions: SessionTable, flushed: FlushedPosition) -> None:
         self.flushed: FlushedPosition | None = flushed
-        """The position of the stored records, or None while they are no consistent state."""
+        """The log position of the stored state, or None while the store mixes old and new records."""
         self._keys = keys
         self._records = records
         self._sessions = sessions
@@ -61,7 +63,7 @@ class WriteBack:
 
     @property
     def tombstone_run_max(self) -> int:
-        """The most keys deleted from one block of fingerprints since the memtable was last frozen. It tells an emptied
+        """The most keys deleted from one block of adjacent keys since the memtable was last frozen. It tells an emptied
         range, whose tombstones slow scans down, from scattered deletions.
         """
         return self._keys.fingerprints.tombstone_run_max
@@ -81,7 +83,7 @@ class WriteBack:
         self._keys.hashes.delete_stored_pages(self._records.stored)
 
     def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
-        """Freezes the memtable, the hashes and the sessions, which are the state at `position`."""
+        """Starts a flush at `position` by freezing the memtable, the hashes and the sessions. `state` is written last."""
         self._freeze()
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush(self._records.stored)
