@@ -201,7 +201,7 @@ OPERATOR: Final = JobOrigin()
 
 @dataclass(slots=True, frozen=True)
 class Job:
-    """What is wanted of the cluster, by whom, and how far the change is.
+    """The record of one change of the cluster: what it is to achieve, who submitted it, and its progress.
 
     Times are in milliseconds since 1970, by the wall clock of the node that wrote them.
     """

@@ -138,7 +138,7 @@ class ClusterMetadata:
 
     cluster: ClusterId
     epoch: int
-    """It is 1 after `raftcache init`, and is stored beside the encoded document, not in it."""
+    """The version number, which is 1 after `raftcache init`. It is stored beside the encoded document, not in it."""
     nodes: dict[NodeId, NodeMetadata] = field(default_factory=dict)
     shards: dict[ShardId, ShardMetadata] = field(default_factory=dict)
     next_replica: int = 1
@@ -153,8 +153,8 @@ class ClusterMetadata:
     """
     settings: ClusterSettings = field(default_factory=ClusterSettings)
     feature_level: int = BASE
-    """The feature level is also the document's format version. So an older release refuses to read the document, and
-    cannot write it back without the fields that it does not know.
+    """The cluster's feature level, which is also the document's format version. So an older release refuses to read the
+    document, and cannot write it back without the fields that it does not know.
     """
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
     jobs: dict[int, Job] = field(default_factory=dict)
@@ -208,7 +208,9 @@ class ClusterMetadata:
         return {node: listed.locality for node, listed in self.nodes.items() if listed.state is not NodeState.LEAVING}
 
     def voters_per_shard(self) -> int:
-        """Returns the replica count, lowered to what the hosts and zones allow. Down and drained nodes count."""
+        """Returns the replica count, lowered to what the hosts and zones allow. Nodes that are down or drained still
+        count as available.
+        """
         return voters_possible(self.remaining_localities(), self.settings.replicas)
 
     def short_name(self, node: NodeId) -> str:
@@ -247,7 +249,7 @@ class ClusterMetadata:
         return {number: shard.ranges for number, shard in self.shards.items() if shard.ranges}
 
     def slot_table(self) -> list[ShardId]:
-        """Returns the owner of each slot, or -1 for a slot without one."""
+        """Returns a list, indexed by slot, of the shard that owns each slot, or -1 where none does."""
         table = [ShardId(-1)] * SLOT_COUNT
         for shard in self.shards.values():
             for lo, hi in shard.ranges:

@@ -55,7 +55,7 @@ class NamespaceChange:
     eviction: Eviction | None = None
     default_ttl_ms: int | None = None
     pinned: bool | None = None
-    """The kind can only be chosen for a new namespace, for which None means sharded."""
+    """Whether a new namespace is pinned; None means sharded. An existing namespace cannot change its kind."""
 
     def apply_to(self, old: Namespace) -> Namespace:
         """Returns `old` with these settings changed. Raises: `InvalidRequest` if the default TTL is too long."""
@@ -81,7 +81,7 @@ class NamespaceList:
     epoch: int
     """The number of changes made to the list. It is 0 in a new cluster."""
     next_number: int
-    """The lowest `serial_of` (the number without the bit `PINNED`) that a new namespace can get. It only grows."""
+    """The lowest number, ignoring the bit `PINNED`, that a new namespace can get. It only grows."""
     by_name: dict[str, Namespace]
     """The namespaces by name, in the order in which they got their numbers."""
     token_floor: int = 0
@@ -98,7 +98,9 @@ class NamespaceList:
         return found
 
     def allocation(self, stamp: tuple[int, int], shares: tuple[QuotaShare, ...]) -> QuotaAllocation:
-        """Returns the allocation that gives a shard this list and these `shares` of the quotas."""
+        """Returns the allocation that gives a shard this list and these `shares` of the quotas. `stamp` is the term of
+        the catalog's leader and the allocation's sequence number.
+        """
         return QuotaAllocation(stamp, self.epoch, self.next_number, shares, self.token_floor)
 
     def with_new(
@@ -170,8 +172,8 @@ class NamespaceList:
         return self._with([self._renamed(name, to=new_name)])
 
     def with_replaced(self, name: str, *, replacement: str, old_name: str) -> "NamespaceList":
-        """Returns the list in which the namespace `name` is called `old_name`, and `replacement` has its name and its
-        settings. Returns `self` if that was done already.
+        """Returns the list in which the namespace `replacement` takes over the name and settings of the namespace
+        `name`. The replaced one is renamed to `old_name`. Returns `self` if that was done already.
 
         Raises: `InvalidRequest` for invalid names or the default namespace; `NamespaceNotFound`; `PreconditionFailed`
         if `old_name` is taken.
@@ -189,13 +191,13 @@ class NamespaceList:
         )
 
     def with_suspended(self, namespaces: list[Namespace]) -> "NamespaceList":
-        """Returns the list in which these of its namespaces are suspended. A running suspension keeps its epoch."""
+        """Returns the list with `namespaces` suspended. Those that are suspended already stay unchanged."""
         return self._with(
             [replace(each, suspended_epoch=self.epoch + 1) for each in namespaces if not each.suspended_epoch]
         )
 
     def with_resumed(self, suspensions: Suspensions) -> "NamespaceList":
-        """Returns the list in which these suspensions have ended. Later ones of the same namespaces go on."""
+        """Returns the list with these suspensions ended. A namespace that was suspended again since stays suspended."""
         ended = [each for each in self.by_name.values() if (each.number, each.suspended_epoch) in suspensions]
         return self._with([replace(each, suspended_epoch=0) for each in ended])
 
@@ -228,7 +230,7 @@ class NamespaceList:
                 raise PreconditionFailed(f"namespace {earlier.name} was renamed or replaced meanwhile: try again")
 
     def _renamed(self, name: str, *, to: str) -> Namespace:
-        """Returns the namespace `name` as the next version of the list has it under a new name."""
+        """Returns a copy of the namespace `name` for the list's next epoch, renamed to `to` and not suspended."""
         return replace(self.named(name), name=to, renamed_epoch=self.epoch + 1, suspended_epoch=0)
 
     def _with(self, changed: list[Namespace]) -> "NamespaceList":
@@ -244,7 +246,8 @@ class NamespaceList:
         return tuple([span for ranges, count in zip(shards, counts, strict=True) if count == fewest for span in ranges])
 
     def _new_number(self, pinned_in: SlotRanges | None) -> int:
-        """Returns the next number of a namespace that is pinned to a slot in `pinned_in`, or sharded if that is None.
+        """Returns the number for a new namespace. The number pins it to a slot in `pinned_in`, or makes it sharded if
+        `pinned_in` is None.
 
         Raises: `PreconditionFailed` if no such number is left.
         """

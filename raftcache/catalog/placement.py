@@ -116,7 +116,7 @@ def choose_more_nodes(
 
 
 def _domains(locality: Locality) -> list[tuple[str, tuple[str, ...]]]:
-    """Returns `(kind, labels)` for the zone and for the rack of a node, as far as it has these labels."""
+    """Returns a node's failure domains, `("zone", (zone,))` and `("rack", (zone, rack))`, each if its label is set."""
     zone: list[tuple[str, tuple[str, ...]]] = [("zone", (locality.zone,))] if locality.zone else []
     return [*zone, ("rack", (locality.zone, locality.rack))] if locality.rack else zone
 

@@ -41,7 +41,7 @@ class RestoreSpec(Struct, frozen=True, tag="restore"):
     """
     stage: RestoreStage
     was_open: bool = False
-    """Whether the cluster served clients until the restore began, as a node that has missed the beginning still does."""
+    """Whether the cluster served clients before the restore began. A node with stale metadata may then still do so."""
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
         return "restore a backup" if self.stage is RestoreStage.AWAITED else f"restore backup {self.backup}"

@@ -23,7 +23,7 @@ _UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B 
 
 @dataclass(slots=True, frozen=True)
 class _SettingFormat:
-    """The unit and range of one cluster setting, which convert between its value and an operator's text."""
+    """The unit and range of one cluster setting. It parses and formats the values as operators write them."""
 
     field: str
     """The name of the field in `ClusterSettings`."""
@@ -32,7 +32,7 @@ class _SettingFormat:
     minimum: int
     maximum: int
     description: str
-    """The text for operators. An internal setting has none."""
+    """The explanation of the setting for operators. It is empty for an internal setting."""
 
     @property
     def allowed(self) -> str:
@@ -76,7 +76,7 @@ class _SettingFormat:
 def _declare(
     name: str, unit: str = "switch", minimum: int = 0, maximum: int = 1, *, description: str = ""
 ) -> dict[str, Any]:
-    """Returns the metadata of the field for the setting that operators call `name`."""
+    """Returns the dataclass field metadata that declares a cluster setting, which operators call `name`."""
     return {"name": name, "format": (unit, minimum, maximum, description)}
 
 

@@ -87,7 +87,9 @@ class Split(Struct, frozen=True, tag="split"):
     """Marks the parent of a split. In the metadata it keeps its slots until both children serve them."""
 
     first_child: ShardId
-    """The child that gets the slots below `at`. The second child has the next id. This id also identifies the split."""
+    """The id of the child that gets the slots below `at`. It also identifies the split. The second child has the next
+    id.
+    """
     at: Slot
     """The first slot of the second child."""
     id: int

@@ -65,7 +65,7 @@ class DiskBudget:
         return self._space.needed_bytes(shard) < self.left_bytes(node)
 
     def left_bytes(self, node: NodeId) -> int:
-        """Returns the free space that the node must have reported, minus what is reserved on its host."""
+        """Returns the node's free space minus what is reserved on its host. The node must have reported its space."""
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
     def emptiest(self, nodes: list[NodeId]) -> NodeId | None:
@@ -164,7 +164,9 @@ def _pending_replicas(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMe
 
 
 def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage) -> str:
-    """Returns an error message if the drain would leave a shard only full nodes, which refuse to lead, or else ""."""
+    """Returns an error message if the drain would leave only full nodes to lead a shard, and otherwise "". A full node
+    refuses to lead.
+    """
     stuck = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)

@@ -104,13 +104,11 @@ class NodeConditions:
     """The nodes that are nearly full, or on which a replica failed recently. They get a replica only if no other node
     can take it."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
-    """A job never chooses a node on which the replica would not fit."""
+    """The free disk space of the nodes and the sizes of the shards. A job puts a replica only where it fits."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
-    """`(shard, receiving node)` of each move that the shard's leader has been unable to copy for so long that it is
-    given up.
-    """
+    """The replica moves to give up because they have been `blocked` for too long, as `(shard, receiving node)`."""
 
     dead: set[NodeId] = field(default_factory=set)
     """The nodes that have been unreachable for `heal.after`, so that their replicas are to be rebuilt."""
@@ -152,8 +150,8 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
 
 def _priority(job: Job, conditions: NodeConditions) -> int:
-    """Returns the job's priority for beginning replica moves, lowest first. Nodes that are down are urgent, because the
-    balancer leaves the rebuilding of their replicas to the job that removes them.
+    """Returns the job's priority for beginning replica moves; the lowest number goes first. Removing a node that is
+    down goes before removing a live one, because the balancer leaves the rebuilding of its replicas to that job.
     """
     if isinstance(job.spec, ReplicaCountSpec):
         return 3
@@ -201,7 +199,9 @@ def _cancel_if_hopeless(
 def _is_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaCountChange, conditions: NodeConditions
 ) -> bool:
-    """Returns whether `change` is stuck. Cancelling it lets its job choose other nodes, and the shard be healed."""
+    """Returns whether `change` is stuck on an unusable node, and should be cancelled. Its job can then choose other
+    nodes, and the shard can be healed.
+    """
     if change.outgoing:
         staying = tuple(voter.node for voter in shard.voters() if voter.replica not in change.outgoing)
         return bool(_awaited_voters(shard, staying, conditions))
@@ -324,8 +324,8 @@ class JobStepper:
         return next(filter(None, obstacles), "")
 
     def _with_cause(self, waits_for: str, shards: list[ShardId]) -> str:
-        """Returns the note `waits_for` of a job that waits for the leaders of `shards`, followed by what is wrong with
-        the first of them that has a failing snapshot, or else too few voters in sync.
+        """Returns a job's note `waits_for`, followed by the reason why one of `shards` is held up, if one is known.
+        That is a failing snapshot, or else too few voters in sync.
         """
         conditions, metadata = self._conditions, self.metadata
         for number in shards:

@@ -165,7 +165,10 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
 
 
 def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> ClusterMetadata:
-    """Queues a split. Raises: `InvalidRequest` or `PreconditionFailed` if it is impossible, or one is open already."""
+    """Queues a job that splits a shard.
+
+    Raises: `InvalidRequest` or `PreconditionFailed` if the split is impossible, or the shard has such a job already.
+    """
     check_split(metadata, spec)
     for other in metadata.open_jobs():
         if isinstance(other.spec, SplitSpec) and other.spec.shard == spec.shard:
@@ -174,7 +177,7 @@ def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> Cluste
 
 
 def _admit_replica_count(metadata: ClusterMetadata, job: Job, spec: ReplicaCountSpec) -> ClusterMetadata:
-    """Sets the replica count, cancels the job for the previous one, and queues `job` if a shard has to change.
+    """Sets the replica count, cancels the job for the previous count, and queues `job` if a shard has to change.
 
     Raises: `InvalidRequest` if the count is not allowed.
     """

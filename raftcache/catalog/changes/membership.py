@@ -243,7 +243,7 @@ AWAITED: Final = {
     FollowerHealth.NEEDS_SNAPSHOT: "receive a snapshot",
     FollowerHealth.SILENT: "respond",
 }
-"""What a member with this health must do before it can catch up."""
+"""Maps a follower's health to what it must do before it can catch up, as text for operators."""
 
 
 def next_step(

@@ -58,7 +58,9 @@ def replace_host(
 
 
 def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
-    """Raises `PreconditionFailed` if the successor is a working member: its address is probably a mistake."""
+    """Raises `PreconditionFailed` if `found`, which is to replace another node, is already a member with replicas. The
+    operator has then probably given a wrong address.
+    """
     node = found.entry.node
     held = [shard.shard for shard in metadata.shards_on((node,))]
     if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):

@@ -127,7 +127,7 @@ def with_voters_removed(
 def _with_members_recorded(
     metadata: ClusterMetadata, *, shard_id: ShardId, change: ReplicaCountChange, members: Configuration
 ) -> ClusterMetadata:
-    """Ends `change`, if it is still listed, and updates the shard's replicas from `members`."""
+    """Ends `change`, if the shard still has it, and updates the shard's replicas to the Raft configuration `members`."""
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
         return metadata

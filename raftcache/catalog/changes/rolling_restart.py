@@ -27,8 +27,8 @@ def record_rolling_restart(
     now_ms: int,
     origin: JobOrigin = OPERATOR,
 ) -> ClusterMetadata:
-    """Returns the metadata with a command's progress recorded in its job. The first report creates the job, or takes
-    over a paused one. `note` says what the command waits for.
+    """Returns the metadata with the progress of a rolling restart recorded in its job. A CLI command drives the
+    restart, and `note` says what it waits for. Its first report creates the job, or takes over a paused one.
 
     Raises: `PreconditionFailed` if the command must stop, because its job was cancelled or another command drives a
     rolling restart.
@@ -66,7 +66,8 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
 def _with_runner(
     metadata: ClusterMetadata, restart: RollingRestartSpec, origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Gives `restart.runner` a paused job for the same release, or else a new job.
+    """Returns the metadata with a job for the CLI command that drives `restart`. The command takes over a paused job
+    for the same release, or else gets a new one.
 
     Raises: `PreconditionFailed` if another command is driving a rolling restart.
     """

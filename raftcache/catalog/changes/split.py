@@ -117,7 +117,7 @@ def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
 
 
 def _with_voters(metadata: ClusterMetadata, *, child: ShardMetadata) -> ClusterMetadata:
-    """Lists all replicas of `child` as voters, unless its entry has changed since it was read."""
+    """Lists all replicas of `child` as voters, unless the shard's metadata no longer equals `child`."""
     if metadata.shards.get(child.shard) != child:
         return metadata
     voters = tuple(replace(placed, membership="voter") for placed in child.replicas)
@@ -133,7 +133,7 @@ def with_split_cancelled(metadata: ClusterMetadata, parent: ShardMetadata) -> Cl
 
 
 def listed_split(metadata: ClusterMetadata, parent: ShardId, first_child: ShardId) -> Split | None:
-    """Returns the split in progress of `parent`, or None unless `first_child` is its first child."""
+    """Returns the running split of `parent` if its first child is `first_child`, and otherwise None."""
     shard = metadata.shards.get(parent)
     split = shard.change if shard is not None else None
     return split if isinstance(split, Split) and split.first_child == first_child else None

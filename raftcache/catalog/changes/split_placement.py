@@ -71,8 +71,8 @@ def place_children(
 
 
 def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
-    """Orders a result of `place_children` by slots, for a split at `at`. The child that gets a pinned
-    `CLUSTER_PORT_NAMESPACE` keeps the parent's preferred leader.
+    """Returns the two children's node lists in `placement`, with that for the slots below `at` first. If
+    `CLUSTER_PORT_NAMESPACE` is pinned, the child that holds it gets the list with the parent's preferred leader.
     """
     namespace = metadata.namespaces.by_name.get(CLUSTER_PORT_NAMESPACE)
     if namespace is not None and is_pinned(namespace.number) and pinned_slot(namespace.number) >= at:

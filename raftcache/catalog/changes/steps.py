@@ -14,7 +14,7 @@ from raftcache.raft.configuration import ConfigurationChange
 
 @dataclass(slots=True, frozen=True)
 class WaitStep:
-    """The leader does nothing for now."""
+    """A step of a membership change in which the leader only waits. `waits_for` tells operators for what."""
 
     waits_for: str
     replica: ReplicaId = NO_REPLICA
@@ -23,7 +23,7 @@ class WaitStep:
 
 @dataclass(slots=True, frozen=True)
 class ReconfigureStep:
-    """The leader proposes a new Raft configuration."""
+    """A step of a membership change in which the leader proposes a new Raft configuration."""
 
     change: ConfigurationChange
     waits_for: str
@@ -31,12 +31,12 @@ class ReconfigureStep:
 
 @dataclass(slots=True, frozen=True)
 class TransferLeaderStep:
-    """The leader transfers its leadership, because it is the replica to be removed."""
+    """A step of a membership change in which the leader transfers its leadership, because it is to be removed."""
 
 
 @dataclass(slots=True, frozen=True)
 class UpdateMetadataStep:
-    """The leader records an outcome by applying `transform` to the cluster metadata."""
+    """A step of a membership change in which the leader applies `transform` to the cluster metadata."""
 
     transform: Callable[[ClusterMetadata], ClusterMetadata]
     waits_for: str
