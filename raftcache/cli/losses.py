@@ -11,7 +11,7 @@ from raftcache.cli.toolkit.output import format_bytes, plural
 from raftcache.labels import LABELS
 
 _EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
-"""Ranks the policies by the keys that they may evict. Those that may evict any key have `_ANY_KEY`."""
+"""Ranks eviction policies by what they may evict: 0 for nothing, 1 for keys with a TTL. All others have `_ANY_KEY`."""
 _ANY_KEY = 2
 
 
@@ -19,12 +19,12 @@ _ANY_KEY = 2
 
 
 def of_drop(namespace: admin_pb2.Namespace) -> str:
-    """Returns what dropping `namespace` deletes."""
+    """Returns a warning that says how much data dropping `namespace` deletes."""
     return f"this deletes namespace {namespace.name} for good, which holds {_content(namespace)}"
 
 
 def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSettings) -> str:
-    """Returns what `namespace` evicts because `change` lowers a limit or lets it evict more kinds of keys.
+    """Returns a warning if `change` makes `namespace` evict keys, by a lower limit or a wider policy, or else "".
 
     A full cache is often a little above its limit, so a limit that stays or rises costs nothing.
     """
@@ -41,12 +41,12 @@ def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSetti
 
 
 def of_writes(namespace: admin_pb2.Namespace, *, keys: int, size_bytes: int) -> str:
-    """Returns what `namespace` evicts to make room for new keys, as far as its statistics are known."""
+    """Returns a warning if the known statistics of `namespace` say that these new keys would evict others, or else ""."""
     return _eviction(namespace, namespace.settings, added_keys=keys, added_bytes=size_bytes)
 
 
 def of_import(namespace: admin_pb2.Namespace) -> str:
-    """Returns what `namespace` may evict to make room for an unknown amount of new keys."""
+    """Returns a warning if an import of unknown size may evict keys from `namespace`, or else ""."""
     settings = namespace.settings
     limits = [format_bytes(settings.bytes_max)] if settings.bytes_max else []
     limits += [plural(settings.keys_max, "key")] if settings.keys_max else []
@@ -58,7 +58,9 @@ def of_import(namespace: admin_pb2.Namespace) -> str:
 def _eviction(
     namespace: admin_pb2.Namespace, settings: admin_pb2.NamespaceSettings, *, added_keys: int, added_bytes: int
 ) -> str:
-    """Returns what `namespace` evicts of its present keys under `settings`, assuming that they are of equal size."""
+    """Returns a warning that says how many stored keys `namespace` would evict under `settings` once the new keys are
+    added, or "" if none. It assumes that all keys have the same size.
+    """
     usage = (namespace.keys, added_keys, settings.keys_max), (namespace.used_bytes, added_bytes, settings.bytes_max)
     share = min(1, max(((used + added - limit) / used for used, added, limit in usage if used and limit), default=0))
     if share <= 0 or not _reach(settings):
@@ -69,7 +71,7 @@ def _eviction(
 
 
 def _reach(settings: admin_pb2.NamespaceSettings) -> int:
-    """Returns the rank of the eviction policy in `_EVICTION_REACH`."""
+    """Returns which keys the eviction policy may evict: 0 for none, 1 for those with a TTL, or `_ANY_KEY`."""
     return _EVICTION_REACH.get(settings.eviction, _ANY_KEY)
 
 
@@ -86,7 +88,7 @@ def _content(namespace: admin_pb2.Namespace) -> str:
 
 
 def of_replica_count(cluster: admin_pb2.GetClusterResponse, count: int) -> str:
-    """Returns the failure tolerance that shards lose if each keeps only `count` voters."""
+    """Returns a warning if shards would survive fewer failures with only `count` voters each, or else ""."""
     after = (count - 1) // 2
     higher = [before for shard in cluster.shards if (before := (len(_voters(shard)) - 1) // 2) > after]
     if not higher:
@@ -98,7 +100,9 @@ def of_replica_count(cluster: admin_pb2.GetClusterResponse, count: int) -> str:
 
 
 def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, *, old: int, new: int) -> str:
-    """Returns the failure tolerance that `shard` loses if the node `old` stops voting and `new` begins. 0 is no node."""
+    """Returns a warning if `shard` would survive fewer failures after losing its voter on the node `old` and gaining
+    one on `new`, or else "". Either may be 0, for no node.
+    """
     before = _voters(shard)
     if old and old not in before:
         return ""
@@ -113,7 +117,9 @@ def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shar
 
 
 def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], labels: Mapping[str, str]) -> str:
-    """Returns the failure tolerance that shards lose if `nodes` get these labels, or are replaced by nodes with them."""
+    """Returns a warning if shards would survive fewer failures once `nodes`, or the nodes that replace them, have these
+    labels, or else "".
+    """
     changed = admin_pb2.GetClusterResponse(nodes=cluster.nodes)
     for each in changed.nodes:
         if each.node in nodes:
@@ -129,7 +135,7 @@ def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], lab
 
 
 def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int]) -> str:
-    """Returns the failure tolerance that shards lose without `nodes`, wherever their replicas move."""
+    """Returns a warning if shards would survive fewer failures without `nodes`, wherever the replicas move, or else ""."""
     before = {each.node for each in cluster.nodes if each.state != "leaving"}
     sizes = Counter(len(_voters(shard)) for shard in cluster.shards if not shard.closed)
     for label in ("zone", "rack"):
@@ -149,7 +155,7 @@ def _voters(shard: admin_pb2.Shard) -> set[int]:
 
 
 def _domains(cluster: admin_pb2.GetClusterResponse, label: str) -> dict[int, str]:
-    """Returns the name of each node's zone, rack or host, or "" where that is unknown."""
+    """Maps each node id to the value of its `label` (zone, rack or host), or to "" if that is unknown."""
     if label == "host":
         return {each.node: each.host or str(each.node) for each in cluster.nodes}
     if label == "rack":
@@ -158,7 +164,9 @@ def _domains(cluster: admin_pb2.GetClusterResponse, label: str) -> dict[int, str
 
 
 def _risk(voters: set[int], domains: Mapping[int, str], label: str) -> str:
-    """Returns a phrase that says whose failure would cost `voters` their majority, or "" if none of `domains` does."""
+    """Returns a warning phrase if the failure of one zone, rack or host could cost `voters` their majority, or else "".
+    `label` says which of the three, and `domains` maps each node to its value of that label.
+    """
     counts = Counter(domains.get(node, "") for node in voters)
     unknown = counts.pop("", 0)
     name, most = max(counts.items(), key=lambda item: item[1], default=("", 0))
@@ -170,7 +178,9 @@ def _risk(voters: set[int], domains: Mapping[int, str], label: str) -> str:
 
 
 def _can_spread(cluster: admin_pb2.GetClusterResponse, voters: int, nodes: set[int], label: str) -> bool:
-    """Returns whether that many voters fit on the hosts of `nodes` with less than half in any zone or rack."""
+    """Returns whether `voters` voters fit on the hosts of `nodes` with less than half of them in any one failure
+    domain. `label` is the kind of domain: `zone` or `rack`.
+    """
     domains, hosts = _domains(cluster, label), _domains(cluster, "host")
     sizes = Counter({hosts[node]: domains[node] for node in nodes if domains[node]}.values())
     return sum(min(size, (voters - 1) // 2) for size in sizes.values()) >= voters

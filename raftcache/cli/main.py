@@ -86,7 +86,7 @@ SUBCOMMANDS: dict[str, tuple[str, ...]] = {
         "help.commands:version",
     ),
 }
-"""The commands of a group that are defined outside the group's own module."""
+"""Maps a command group to the `module:attribute` of each subcommand that is defined outside the group's module."""
 
 OUTPUT_ERRNOS = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
 """The errno values of a failed write to standard output. A broken pipe is left to click, which exits silently."""
@@ -220,7 +220,7 @@ def _import_command(import_path: str) -> click.Command:
 
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
-    """Returns the error for the words `rest`, which begin with no command of the group `path`."""
+    """Returns the error for an unknown command. `path` names its group, and `rest` has the words from its name on."""
     from raftcache.cli.suggestions import find_command, suggestion
 
     message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"

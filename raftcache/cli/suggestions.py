@@ -120,7 +120,7 @@ def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) 
 
 
 def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:
-    """Returns the command line that `word` stands for in the group `path`, or an empty list."""
+    """Returns the words of the command for which `word` is a synonym in the command group `path`, or an empty list."""
     if line := _MEANT.get(" ".join([*path, word])):
         return line.split()
     verbs = next((each for each in VERBS if word in each), ())

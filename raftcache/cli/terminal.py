@@ -113,7 +113,9 @@ def table(
 
 
 def _row_text(cells: dict[str, str], widths: dict[str, int], right: Sequence[str]) -> str:
-    """Returns one row of a table. A cell that is too wide takes several lines, and loses its style."""
+    """Returns one row of a table. `cells` and `widths` are keyed by heading, and `right` names the right-aligned
+    columns. A cell that is too wide takes several lines, and loses its style.
+    """
     columns = [
         [cells[name]] if visible_length(cells[name]) <= width else _break_lines(click.unstyle(cells[name]), width)
         for name, width in widths.items()

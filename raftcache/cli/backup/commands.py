@@ -49,7 +49,9 @@ def _location_and_name_arguments(function: Decorated) -> Decorated:
 
 
 def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
-    """Returns the option `--rate`, in uncompressed bytes per second. A default of None follows the cluster's size."""
+    """Returns the option `--rate`, in uncompressed bytes per second. If `default` is None, the default rate depends on
+    the number of nodes.
+    """
     about = "Uncompressed bytes per second, such as 20MiB; 0: no limit."
     about += "" if default else "  [default: 6MiB for each node]"
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)

@@ -43,7 +43,7 @@ TEMPORARY_MARK = ".restoring-"
 ATTEMPTS_MAX = 3
 """How often the restore of a namespace starts before it gives up on failing nodes. Each attempt may write all keys."""
 OUTAGE_ERRORS = (AmbiguousResult, DeadlineExceeded, OutcomeUnknown, Unavailable)
-"""The errors of a write that say nothing against its key, so that the restore of a namespace starts again."""
+"""The errors of a write that come from an outage, and not from its key. The restore starts again after them."""
 
 
 def restore_namespace(

@@ -115,7 +115,9 @@ def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTa
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
-    """Returns the report of how far each directory reaches in each shard, what is rescued and what may be missing."""
+    """Returns the recovery report: each data directory's last log entry of each shard, what is rescued, and what may be
+    missing.
+    """
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
@@ -133,7 +135,7 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
 
 
 def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
-    """Returns the paragraph that names the keys which damage to a shard's state has cost, or "" if there are none."""
+    """Returns a paragraph that names the keys lost to damage in a shard's state, or "" if there are none."""
     from raftcache.server.offline.split_lineage import format_slots, ranges_of
 
     lost, lines = finding.lost, []

@@ -45,7 +45,7 @@ cluster.
 REQUEST_KEYS_MAX = 1_000
 """The maximum number of keys in one restore request, the same as in a client's largest batch."""
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
-"""The current name of each cluster setting that a backup of release 0.3.0 holds under another one."""
+"""Maps the old names of cluster settings, as backups of release 0.3.0 hold them, to their current names."""
 
 BlockCallback = Callable[[BackupManifest, BackupShardHeader, Columns], None]
 """Receives each block of a backup's records, with the manifest and the shard's header. Several threads call it."""
@@ -230,7 +230,8 @@ def restore_requests(
 def _records_to_restore(
     names: dict[int, str], head: BackupShardHeader, columns: Columns
 ) -> Iterator[tuple[int, admin_pb2.SavedKey]]:
-    """Yields the records to restore from one block, each with the number that its namespace has in the backup.
+    """Yields `(namespace number in the backup, record)` for each record to restore from one block. `names` maps those
+    numbers to the namespaces' names.
 
     Expired keys are included: the new cluster drops them by its own clocks.
     """

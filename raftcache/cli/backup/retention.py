@@ -44,7 +44,9 @@ class BackupSeries:
         return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
 
     def surplus(self, verified: BackupManifest, *, keep: int) -> list[tuple[BackupArchive, BackupManifest]]:
-        """Returns the backups older than `verified` that can go if `keep` complete ones stay, including that one."""
+        """Returns the backups to delete, among those older than `verified`. Only the newest `keep` complete backups
+        stay, counting `verified` itself.
+        """
         kept, found = 1, []
         for archive, manifest in self.backups_of(verified.cluster):
             if manifest.started_ms >= verified.started_ms:

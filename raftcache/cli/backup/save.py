@@ -41,7 +41,7 @@ NODE_BYTES_PER_SECOND = 6 << 20
 value on a host without a spare core (`benchmarks/operations/backup.py`).
 """
 RENAMES_MAX = 5
-"""How often a save copies shards again because of a rename, before it gives up."""
+"""How often a save copies shards again because a namespace was renamed, before it gives up."""
 BACKUP_COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
@@ -135,7 +135,10 @@ def report_success(target: Target, manifest: BackupManifest) -> None:
 
 
 def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:
-    """Discards the shards that were copied before a rename. Raises: `CliError` if `renames` exceeds `RENAMES_MAX`."""
+    """Discards the shards that were saved before a namespace was renamed, so that they are saved again.
+
+    Raises: `CliError` if `renames`, the number of times that this has happened, exceeds `RENAMES_MAX`.
+    """
     if renames > RENAMES_MAX:
         hint = "`--resume` continues the backup"
         raise CliError("namespaces keep being converted or renamed", code=ExitCode.UNAVAILABLE, hint=hint)
@@ -252,7 +255,9 @@ class _SaveAttempt:
             _release_backup_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf, copy_rate: int) -> None:
-        """Streams a shard's backup copy into the archive. A partly saved shard continues if the copy is the same."""
+        """Streams a shard's backup copy into the archive. It resumes a partly saved shard if the node still has the
+        same backup copy.
+        """
         while not (made := _request_backup_copy(admin, of, copy_rate)).copy:
             self._progress.pause(BACKUP_COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)

@@ -45,7 +45,9 @@ class BackupSchedule:
     bytes_per_second: int | None
     """The rate limit of a backup: 0 for no limit, or None for the default, which follows the number of nodes."""
     deletes_excess: bool = False
-    """Whether `keep` also applies if the scheduler finds more than `keep + 1` backups at its start."""
+    """Whether the scheduler deletes all but `keep` backups even if it finds more than `keep + 1` at its start. If not,
+    it keeps as many as it found.
+    """
 
     def period_of(self, time_ms: int) -> range:
         """Returns the period between two due times that contains `time_ms`, in milliseconds since 1970."""
@@ -101,8 +103,8 @@ class BackupScheduler:
         return archive, manifest
 
     def _choose_archive(self) -> BackupArchive:
-        """Returns the backup that has begun since one was last due, or else the archive for a new one. Earlier backups
-        that were never finished are deleted first, because they may be what fills the store.
+        """Returns the backup that began in the schedule's current period, or else the archive for a new one. Earlier
+        backups that were never finished are deleted first, because they may be what fills the store.
         """
         with AdminClient(self._target) as admin:
             cluster = admin.cluster().cluster

@@ -44,7 +44,7 @@ def _parse_since(text: str) -> int:
 
 
 def _parse_event_name(text: str) -> str:
-    """Returns `text` if it names a journaled event. Raises: `BadParameter`."""
+    """Returns `text` if it names a kind of event that the cluster records. Raises: `BadParameter`."""
     if text not in JOURNALED_EVENTS:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see `raftcache help metrics-and-events`"

@@ -132,7 +132,9 @@ def init(
 def _with_first_admin(
     target: Target, request: admin_pb2.InitRequest, name: str | None, password_source: PasswordSource
 ) -> Target:
-    """Adds the first admin to `request`, and returns `target` with its credentials, or as it is without a `name`."""
+    """Adds the user `name` to `request` as the first admin, and returns `target` with that user's credentials. If
+    `name` is None, it changes neither.
+    """
     if name is None:
         if password_source.is_given:
             raise click.UsageError("a new password needs --admin NAME")
@@ -188,7 +190,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
 
 
 def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
-    """Sends `Init` and returns the cluster's id. A retry after an unknown outcome continues with the same plan."""
+    """Sends `Init` and returns the cluster's id. It retries after an unknown outcome, which resumes the first attempt."""
     attempts = 1
     while True:
         try:

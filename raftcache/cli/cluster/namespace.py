@@ -55,7 +55,7 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
 
 
 def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Adds the settings of a namespace, as the parameter `settings`."""
+    """Adds the options for a namespace's settings to a command, which gets them as the parameter `settings`."""
 
     @click.option(
         "--max-bytes", type=_or_none(size), metavar="SIZE|none", help="Size quota over all shards: 500MB, 4GiB."

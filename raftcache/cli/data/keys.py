@@ -60,7 +60,7 @@ SHOWN_BYTES_MAX = 200
 
 
 def consistency_option(function: Decorated) -> Decorated:
-    """Adds `--consistency`, as the parameter `consistency`."""
+    """Adds `--consistency` to a command, which gets it as the parameter `consistency`."""
     return click.option(
         "--consistency",
         type=click.Choice(["linearizable", "stale"]),
@@ -79,7 +79,7 @@ def parse_guard(value: str) -> Guard:
 
 
 def condition_options(function: Decorated) -> Decorated:
-    """Adds the options that make a write conditional, as the dict `conditions`."""
+    """Adds the options for a conditional write to a command, which gets them as the dict `conditions`."""
 
     @functools.wraps(function)
     def run(
@@ -274,7 +274,7 @@ def put(
 
 
 def _any_given(conditions: dict[str, Any]) -> bool:
-    """Returns whether the command line has one of the `condition_options`. `--if-version 0` is one."""
+    """Returns whether any option makes the write conditional. `--if-version 0` counts too."""
     return any(value is not None and value is not False for value in conditions.values())
 
 

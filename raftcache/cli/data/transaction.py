@@ -60,7 +60,7 @@ OPERATION_SYNTAX = {
     "persist": OperationSyntax("persist", ("key",)),
 }
 PARAMETERS = {"by": "delta"}
-"""The JSON fields whose parameter in `raftcache.ops` has another name."""
+"""Maps a JSON field to its parameter in `raftcache.ops`, where their names differ."""
 
 
 @click.command()
@@ -221,7 +221,7 @@ def _parse_key(value: Any, where: str) -> bytes:
 
 
 def _parse_bytes(value: Any, where: str) -> bytes:
-    """Parses a key or value in any of its three forms. Raises: `UsageError`."""
+    """Parses a key or value: a string, `{"text": ...}` or `{"b64": ...}`. Raises: `UsageError`."""
     if isinstance(value, dict) and len(value) == 1:
         ((form, text),) = value.items()
         if form == "b64" and isinstance(text, str):

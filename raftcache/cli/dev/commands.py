@@ -384,7 +384,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
 
 
 def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
-    """Returns the banner lines that suggest killing a node. Running all of them leaves the cluster available."""
+    """Returns the banner lines that suggest killing a node. If that costs the majority, they also restart it."""
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
         return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
@@ -432,7 +432,10 @@ def _note_if_possible(text: str) -> None:
 
 
 def _choose_tag(ctx: click.Context, tag: str | None) -> str:
-    """Returns the given tag, else the only one, else the default. Raises: `UsageError` if that is ambiguous."""
+    """Returns the tag of the development cluster to act on: `--tag`, else the only cluster's, else the default tag.
+
+    Raises: `UsageError` if there are several clusters and none has the default tag.
+    """
     wanted = dev_state.check_tag(tag) if tag else ctx.obj
     if wanted is not None:
         return str(wanted)
@@ -559,7 +562,9 @@ _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=
 def _for_each_node(
     ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
 ) -> None:
-    """Calls `act` for each named node under the cluster's lock. Prints its results, or the new state as JSON."""
+    """Calls `act` for each named node under the cluster's lock, and prints the text that it returns. With JSON output
+    it prints the cluster's new state instead.
+    """
     chosen = _choose_tag(ctx, tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)

@@ -17,7 +17,7 @@ EXPIRES_SOON_MS = 14 * 86_400_000
 
 
 def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:
-    """Fetches the state of access control and the tokens, and returns their `access_results`."""
+    """Fetches the state of access control and the tokens, and returns the warnings about them, or one "ok" result."""
     try:
         status = admin.query(auth_pb2.GetAuthStatusRequest())
     except (CliError, RaftCacheError) as error:

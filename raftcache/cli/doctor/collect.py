@@ -36,7 +36,7 @@ SETTLE_SECONDS = 2.0
 within this time.
 """
 NOTICES_CHECKED_DIRECTLY = ("certificate_expires", "upgrade_unfinished")
-"""The codes of the notices whose causes the checks of certificates and versions report."""
+"""The codes of the status notices that the doctor skips, because its own checks report the same problems."""
 DIAL_SECONDS = 2.0
 DIALS_MAX = 32
 """The number of nodes whose ports are probed at once. Behind a firewall each probe takes its whole timeout."""

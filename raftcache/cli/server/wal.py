@@ -76,8 +76,10 @@ def log(
 
 
 def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> Iterator[tuple[int, str, "LogEntry"]]:
-    """Yields (shard, status, entry) for the log entries whose index is in `wanted`, of one shard or of all. Raises:
-    `CliError` if the log has no such shard.
+    """Yields (shard, status, entry) for the log entries whose index is in `wanted`, of one shard or of all. The status
+    is `committed`, `unknown`, or `remnant` for an entry after damage.
+
+    Raises: `CliError` if the log has no such shard.
     """
     logs = [each for each in found.logs.values() if shard in (None, each.shard)]
     if shard is not None and not logs:
@@ -108,7 +110,9 @@ def _decode_commands(entry: "LogEntry") -> list[object]:
 
 
 def _to_json(value: object, name: str, values: bool) -> Any:
-    """Converts an operation's field `name` to JSON, leaving out defaults. `values` is the option `--values`."""
+    """Converts `value`, an operation or its field `name`, to JSON, leaving out defaults. Unless `values` is set, bytes
+    other than keys are shown only by their length.
+    """
     if isinstance(value, bytes):
         return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}
     if isinstance(value, (list, tuple)):

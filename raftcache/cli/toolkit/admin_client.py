@@ -211,12 +211,14 @@ class AdminClient:
         return self._read(request)
 
     def choose_endpoint(self) -> None:
-        """Prefers the endpoint that sees most of the cluster or, if the status is denied, the first that responds."""
+        """Makes later calls go first to the endpoint that sees most of the cluster. If the user may not read the
+        cluster's status, they go to the first endpoint that responds.
+        """
         with suppress(PermissionDenied):
             self.cluster()
 
     def call_with_retries(self, request: AdminRequest[Response]) -> Response:
-        """Sends a request with a fresh deadline, and repeats it until then while no node responds."""
+        """Sends a request with a fresh deadline, and retries until a node responds or the deadline passes."""
         self.restart_deadline()
         while True:
             try:

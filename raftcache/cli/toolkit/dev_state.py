@@ -122,7 +122,10 @@ def check_tag(tag: str) -> str:
 
 
 def load(tag: str) -> DevCluster | None:
-    """Reads the state file of `tag`, if there is one. Its processes may be gone. Raises: `CliError` if unreadable."""
+    """Returns the saved state of the development cluster `tag`, or None. Its processes may have exited.
+
+    Raises: `CliError` if the state file is unreadable.
+    """
     path = state_directory() / f"{tag}.json"
     try:
         return _decode(json.loads(path.read_text()))
@@ -151,7 +154,7 @@ def forget(cluster: DevCluster) -> None:
 
 
 def save_layout(cluster: DevCluster) -> None:
-    """Writes the cluster's layout file, so that it can be started again in the same form."""
+    """Saves the cluster's nodes, ports and number of shards in its data directory, so that it can be started again."""
     document = _encode(cluster)
     for node in document["nodes"]:
         node.pop("process")
@@ -160,7 +163,10 @@ def save_layout(cluster: DevCluster) -> None:
 
 
 def load_layout(directory: Path) -> DevCluster | None:
-    """Reads the layout file of a data directory, if there is one. Raises: `CliError` if it is unreadable."""
+    """Returns the development cluster that is saved in a data directory, or None.
+
+    Raises: `CliError` if its file is unreadable.
+    """
     path = directory / DATA_FILE
     try:
         return _decode(json.loads(path.read_text()))
@@ -183,7 +189,7 @@ def write_file(path: Path, text: str) -> None:
 
 
 def _delete_ephemeral(directory: Path) -> None:
-    """Deletes a data directory, but only if its own layout file marks it as temporary."""
+    """Deletes a data directory, but only if the `dev.json` in it marks it as temporary."""
     shape = load_layout(directory)
     if shape is not None and shape.ephemeral:
         import shutil

@@ -102,15 +102,17 @@ def text_bytes(value: str | bytes) -> bytes:
 
 
 def yes_option(function: Decorated) -> Decorated:
-    """Adds `--yes`, as the parameter `yes` for `confirm`."""
+    """Adds `--yes` to a command, which gets it as the parameter `yes` and passes it to `confirm`."""
     about = "Do not ask before data or failure tolerance is lost."
     return click.option("-y", "--yes", is_flag=True, help=about)(function)
 
 
 def confirm(loss: str, *, yes: bool) -> None:
-    """Prints `loss`, which says what the command is about to cost, and returns if the user accepts it or it is empty.
+    """Prints the warning `loss`, and asks the user to confirm unless `yes` is set. It does nothing if `loss` is empty.
 
-    The user may take long, so an open `AdminClient` needs `restart_deadline` afterwards. Raises: `CliError`.
+    The user may take long, so an open `AdminClient` needs `restart_deadline` afterwards.
+
+    Raises: `CliError` if the user does not confirm.
     """
     if not loss:
         return
@@ -133,7 +135,7 @@ def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> 
 
 
 def target_options(function: Decorated) -> Decorated:
-    """Adds the options for the cluster, the timeout, TLS and credentials, as the parameter `target`."""
+    """Adds the options for the cluster, timeout, TLS and credentials to a command, which gets them as one `target`."""
 
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
@@ -144,7 +146,9 @@ def target_options(function: Decorated) -> Decorated:
 
 
 def connection_options(function: Decorated) -> Decorated:
-    """Adds the options that `build_target` reads, as the parameters in `TARGET_PARAMETERS`."""
+    """Adds the options for the cluster, timeout, TLS and credentials to a command, which gets each as its own parameter
+    (`TARGET_PARAMETERS`).
+    """
     path = click.Path(dir_okay=False)
     decorators = (
         click.option(
@@ -215,7 +219,7 @@ def connection_options(function: Decorated) -> Decorated:
 
 
 def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the `target_options` and `--namespace`, as the parameter `target`."""
+    """Adds `--namespace` and the `target_options` to a command, which gets them as one `target`."""
 
     @click.option(
         "--namespace",
@@ -253,7 +257,7 @@ class TextCommand(click.Command):
 
 
 def key_option(function: Decorated) -> Decorated:
-    """Adds `--key-b64`, as the parameter `key_b64`."""
+    """Adds `--key-b64` to a command, which gets it as the parameter `key_b64`."""
     return click.option(
         "--key-b64",
         type=base64_bytes,
@@ -263,7 +267,10 @@ def key_option(function: Decorated) -> Decorated:
 
 
 def take_key(words: list[str], key_b64: bytes | None) -> bytes:
-    """Returns `key_b64`, or else pops the first of `words`. Raises: `UsageError` if the key is missing or empty."""
+    """Returns a command's key: `key_b64` if it is given, or else the first argument, which it removes from `words`.
+
+    Raises: `UsageError` if the key is missing or empty.
+    """
     if key_b64 is not None:
         key = key_b64
     elif words:

@@ -31,7 +31,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 
 def output_option(function: Decorated) -> Decorated:
-    """Adds `-o table|json`, as the parameter `output`."""
+    """Adds `-o table|json` to a command, which gets it as the parameter `output`."""
     return click.option(
         "-o",
         "--output",
@@ -113,7 +113,7 @@ def plural(count: int, noun: str) -> str:
 
 
 def bytes_document(data: bytes) -> dict[str, str]:
-    """Returns bytes in their JSON form."""
+    """Returns bytes as `{"text": ...}` if they are valid UTF-8, and otherwise as `{"b64": ...}`."""
     try:
         return {"text": data.decode()}
     except UnicodeDecodeError:

@@ -71,7 +71,7 @@ def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
 
 
 def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -> bool:
-    """Does what `send_signal` does, on systems without pidfds."""
+    """Sends a signal on a system without pidfds. Returns False if the process has exited."""
     if not is_alive(process):
         return False
     try:
@@ -126,7 +126,7 @@ def _kernel_boot_id() -> str:
 
 
 def _read_status_with_ps(pid: int) -> tuple[str, str] | None:
-    """Does what `_read_status` does, on systems without /proc."""
+    """Returns the start time and state letter of process `pid`, or None if it is gone, on a system without /proc."""
     import subprocess
 
     done = subprocess.run(

@@ -48,7 +48,9 @@ class Profiles:
         return self.by_name[name]
 
     def name_for(self, endpoints: tuple[str, ...]) -> str:
-        """Returns the current profile's name if it lists all `endpoints`, else the only one that does, else ""."""
+        """Returns the name of the profile that lists all `endpoints`, preferring the current one. Returns "" if there
+        is none, or the choice is ambiguous.
+        """
         names = [name for name, profile in self.by_name.items() if set(endpoints) <= set(profile.endpoints)]
         return self.current if self.current in names else names[0] if len(names) == 1 else ""
 

@@ -192,7 +192,9 @@ def has_terminal() -> bool:
 def _find_endpoints(
     given: str | None, name: str, profiles: Profiles, *, creates_profile: bool
 ) -> tuple[str | tuple[str, ...], str]:
-    """Returns the unparsed endpoints and their origin. `given` is `--endpoints`, and `name` is `--profile`."""
+    """Returns the unparsed endpoints, and a phrase that says where they come from. `given` is the value of
+    `--endpoints`, and `name` that of `--profile`.
+    """
     from raftcache.cli.toolkit.dev_state import all_tags
     from raftcache.cli.toolkit.endpoints import find_default_endpoints
 

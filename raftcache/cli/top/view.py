@@ -8,7 +8,9 @@ from raftcache.cli.toolkit.output import Document, as_document, format_bytes, fo
 ROWS_MAX = 10
 """The most namespaces, and the most shards, that the tables list. JSON has all of them."""
 FRAME_LINES = 9
-"""The lines of a screen that hold no row: two of summary, a gap and the headings of three tables, and the cursor's."""
+"""The number of screen lines that hold no table row: two for the summary, a gap and a heading for each of three tables,
+and one for the cursor.
+"""
 _LATENCIES = ("request_p50_ms", "request_p99_ms", "fsync_p99_ms")
 _NAMESPACE_RATES = ("hits_per_second", "misses_per_second", "evictions_per_second", "expirations_per_second")
 

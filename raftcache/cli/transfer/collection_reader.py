@@ -35,7 +35,9 @@ class CollectionSource(Protocol):
         ...
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Returns a function, to be called only once, that tells whether `key` was written or removed meanwhile."""
+        """Starts to watch `key`. Returns a function that tells whether the key has been written or removed since; it
+        may be called only once.
+        """
         ...
 
 

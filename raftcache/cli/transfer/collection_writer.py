@@ -29,7 +29,7 @@ TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400
 """How many bytes of the real key a temporary key begins with, so that it is never too long."""
 TEMPORARY_TTL_MS = 600_000
-"""How long a temporary key outlives its last part."""
+"""The TTL of the temporary key under which a large collection is built. Each part that is written renews it."""
 BATCH_KEYS_MAX = 100
 BATCH_ELEMENTS_MAX = 2000
 """The most elements in one batch of small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit it too."""
@@ -55,6 +55,9 @@ class CollectionTtl:
 
 class CollectionWriter:
     """Writes collections, part by part, over the keys of one namespace. Call `flush` at the end.
+
+    Small collections, which have a single part, are sent in batches. A large one is built under a temporary key, which
+    is then renamed to the real one.
 
     A key that is invalid, too large or forbidden keeps what it held, and is passed to `on_refused` with the error. The
     methods raise every other `RaftCacheError`, and `CliError`.
@@ -151,7 +154,7 @@ class CollectionWriter:
         self._temporary = b""
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
-        """Runs `commands`, and returns the error if it is one of `_REFUSALS`. Any other error is raised."""
+        """Runs `commands`. It returns the error if a key is refused, and raises any other error."""
         try:
             _check(self._commands.write(commands))
         except _REFUSALS as error:

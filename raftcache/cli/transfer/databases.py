@@ -26,7 +26,8 @@ def has_databases(admin: AdminClient) -> bool:
 
 
 def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> None:
-    """Creates a missing Redis database for an import, and asks if the import may evict stored keys.
+    """Prepares the namespace `name` for an import, and creates it if it is a missing Redis database. If the import may
+    evict stored keys, the user must confirm that.
 
     Raises: `CliError`, `RaftCacheError`.
     """
@@ -69,7 +70,7 @@ def eviction_count(target: Target) -> int:
 
 
 def check_no_evictions(target: Target, count_before: int) -> None:
-    """Raises `CliError` if the `eviction_count` has risen during an import."""
+    """Raises `CliError` if the target's namespace has evicted keys since `eviction_count` returned `count_before`."""
     if eviction_count(target) > count_before:
         hint = f"to keep all, raise its limit with `raftcache namespace set {target.namespace or 'default'}`, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

@@ -28,7 +28,7 @@ from raftcache.cli.transfer.parts import CollectionPart
 from raftcache.clock import SystemClock
 
 LINE_BYTES_MAX = 256 << 20
-"""The longest line that is read. It fits the largest element with every byte escaped as six."""
+"""The longest line that is read. It fits the largest element even if JSON escapes every byte as six characters."""
 CHANGED_SHOWN = 20
 _REDIS_FILE = re.compile(rb"REDIS\d{4}|VALKEY\d{3}|\*\d+\r\n")
 """The beginning of an RDB file, or of an append-only file, of Redis or Valkey."""
@@ -137,7 +137,7 @@ class _ChangedCollections:
         self._count = 0
 
     def check(self, line: KeyLine) -> KeyLine:
-        """Returns `line`. If it ends a changed collection, that is counted, and the first few are named."""
+        """Returns `line`, and counts it if it marks its collection as changed. It prints the first few such keys."""
         if isinstance(line.content, CollectionPart) and line.content.changed:
             self._count += 1
             if self._count <= CHANGED_SHOWN:

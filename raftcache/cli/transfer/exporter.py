@@ -63,7 +63,10 @@ class Exporter:
                         yield KeyLine(entry.key, part, at_ms)
 
     def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
-        """Yields a collection in parts. `first_reply` is the reply to its `first_read`. Raises: `CliError`."""
+        """Yields the collection of `entry` in parts. `first_reply` is the Redis reply with its first elements.
+
+        Raises: `CliError`.
+        """
         whole = whole_collection(entry.key, entry.type, first_reply)
         try:
             yield from read_parts(self, entry.key, entry.type) if whole is None else whole
@@ -71,7 +74,9 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Implements `CollectionSource.read`. If the commands together exceed a limit, each gets that error."""
+        """Runs read-only Redis commands, and returns their replies. If together they exceed a limit, each reply is that
+        error.
+        """
         try:
             return self._commands.read(commands)
         except InvalidRequest as error:

@@ -28,7 +28,9 @@ _PARTLY_IMPORTED = "the lines before it are imported, and perhaps some after it"
 
 
 class ClusterClock:
-    """The cluster's time of day, since the local clock may be wrong. Its first use writes and deletes a key."""
+    """Tells the time by the cluster's wall clock, because the local one may be wrong. Its first use writes and deletes
+    a key.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -37,8 +39,8 @@ class ClusterClock:
         """The cluster's time of day minus the local monotonic time, once it is known."""
 
     def has_passed(self, at_ms: int) -> bool:
-        """Returns whether this time, in milliseconds since 1970, has passed. The cluster is asked only once the local
-        clock says so. Raises: `RaftCacheError`.
+        """Returns whether `at_ms`, in milliseconds since 1970, has passed in the cluster. It does not ask for the
+        cluster's time until an `at_ms` has passed by the local clock. Raises: `RaftCacheError`.
         """
         return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self.now_ms()
 
@@ -57,7 +59,10 @@ class ClusterClock:
 
 
 class Importer:
-    """Writes the lines of an export in batches. It overwrites existing keys, and skips expired ones."""
+    """Writes the lines of an export into a namespace, in batches. It overwrites existing keys, and skips expired ones.
+
+    A line holds a key with either its plain value or one part of its collection.
+    """
 
     def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
         self.expired = 0
@@ -66,8 +71,8 @@ class Importer:
         self._collections = CollectionWriter(commands, _raise_refusal)
         self._values = ValueWriter(client, self._raise_value_failure)
         self._recent: dict[bytes, tuple[int, int]] = {}
-        """The line number and the size of the plain value of each key that was seen since everything was last sent.
-        Lines of the same key must not overtake each other.
+        """Maps each key read since the last flush to `(line number, bytes of its plain value)`, for error messages. A
+        key that appears again forces a flush, so that its lines are written in order.
         """
         self._previous: CollectionPart | None = None
         """The part on the previous line, if its collection continues on the next line."""
@@ -134,7 +139,9 @@ class Importer:
         self._values.write(line.key, content, ttl=ttl)
 
     def _check_order(self, part: CollectionPart | None) -> None:
-        """Raises `ValueError` if a part is missing before the next line, whose `part` is None for a plain value."""
+        """Raises `ValueError` if a part of a collection is missing between the previous line and this one. `part` is
+        this line's part, or None for a plain value.
+        """
         previous = self._previous
         if previous is None:
             if part is not None and part.number:

@@ -40,7 +40,9 @@ PAGE_KEYS = 250
 """The COUNT of each SCAN. It is small because Redis holds the values of one page in its output buffer."""
 BATCH_BYTES = 1 << 20
 LOSSES_SHOWN = 20
-"""How many keys are named for each kind of loss, so that a frequent kind hides no other."""
+"""The most keys that are printed for each reason why keys were not copied whole, so that a frequent reason hides no
+other.
+"""
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
 _HAS_FIELD_TTLS = "its fields have TTLs, which raftcache lacks; in Redis, HPERSIST them and let the whole key expire"
 
@@ -96,7 +98,9 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
 
 
 def _note_differences(copier: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
-    """Prints notes on what the import shortened or left out. `others` comes from `RedisSource.other_databases`."""
+    """Prints notes on the TTLs that the import shortened, and on what it left out. `others` maps Redis' other databases
+    to their numbers of keys, if known.
+    """
     if copier.cut_ttls:
         note(f"shortened {plural(copier.cut_ttls, 'TTL')} to 100 years")
     if not source.can_watch:
@@ -109,7 +113,7 @@ def _note_differences(copier: "_RedisCopier", source: RedisSource, others: dict[
 
 
 def _report_result(counts: ImportCounts, others: dict[int, int] | None, namespace: str, output: str) -> None:
-    """Prints the summary of an import. `others` comes from `RedisSource.other_databases`."""
+    """Prints the summary of an import. `others` maps Redis' other databases to their numbers of keys, if known."""
     left = None if others is None else {str(number): str(size) for number, size in others.items()}
     text = (
         f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
@@ -134,8 +138,10 @@ class _RedisCopier:
         self._counts = ImportCounts()
 
     def run(self, token_prefix: str, *, cursor: str, losses: int) -> ImportCounts:
-        """Copies all keys from the SCAN `cursor` on, and returns the counts. `losses` is the number from earlier runs.
-        Its progress notes give `token_prefix`, the cursor and the losses as the token for `--resume`.
+        """Copies all keys from the SCAN `cursor` on, and returns the counts. `losses` is the number of keys that
+        earlier runs left out or copied in part.
+
+        Its progress notes print a token for `--resume`, which begins with `token_prefix`.
         """
         self.losses = losses
         total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
@@ -225,7 +231,9 @@ class _RedisCopier:
         self._collections.abandon()
 
     def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
-        """Counts how a copied collection differs from the original, given its last part and its TTL in Redis."""
+        """Counts what a collection lost in the import: a shortened TTL, a concurrent change, or consumer groups. `last`
+        is its last part, and `ttl_ms` its TTL in Redis.
+        """
         self.cut_ttls += ttl_ms > TTL_MS_MAX
         name = f"the {last.type} {last.key[:80]!r}"
         if last.changed:
@@ -249,7 +257,7 @@ class _RedisCopier:
         self._count_loss(kind, f"refused {key[:80]!r}: {reason}")
 
     def _count_loss(self, kind: str, text: str) -> None:
-        """Counts a key that has not arrived whole, and prints `text` for the first few of its `kind`."""
+        """Counts a key that was left out or copied in part. It prints `text` for the first few losses of each `kind`."""
         self.losses += 1
         self._losses_by_kind[kind] += 1
         if self._losses_by_kind[kind] <= LOSSES_SHOWN:

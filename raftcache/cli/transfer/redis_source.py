@@ -37,7 +37,7 @@ class RedisSource:
     def __init__(self, connection: Connection) -> None:
         self.database = int(connection.db)
         self.can_watch = True
-        """Whether Redis has allowed every check for changes of a key so far."""
+        """False once Redis has denied WATCH or MULTI, so that a change of a key during its import may go unnoticed."""
         self._has_field_ttls = True
         """False once Redis has said that it lacks HPTTL, as it does before 7.4."""
         self._connection = connection
@@ -131,8 +131,8 @@ class RedisSource:
         return [self._receive() for _ in commands]
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Implements `CollectionSource.watch`. If WATCH or MULTI is denied, it reports no change, and clears
-        `can_watch`.
+        """Returns a function that tells whether `key` has changed since this call. If Redis denies WATCH or MULTI, the
+        function reports no change, and `can_watch` becomes false.
         """
         # A refused EXEC ends an open MULTI too. An accepted one ends the watch of a key whose reading has failed.
         replies = self.read([[b"MULTI"], [b"EXEC"], [b"WATCH", key]]) if self.can_watch else []

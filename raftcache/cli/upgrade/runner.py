@@ -84,7 +84,7 @@ def is_older(release: str, *, than: str) -> bool:
 
 
 def _release_order(release: str) -> tuple[list[int], bool, str]:
-    """Sorts releases from old to new, each after its development builds."""
+    """Returns a sort key that orders releases from old to new, each after its development builds."""
     return _version_numbers(release), re.fullmatch(r"[\d.]+", release) is not None, release
 
 
