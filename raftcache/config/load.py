@@ -48,8 +48,9 @@ DERIVED_LIMITS = (
     ("limits", "in_flight_bytes_max"),
     ("storage", "segment_bytes"),
 )
-"""The limits that must hold the largest value, transaction or response, each after those on which its minimum depends.
-They are raised automatically, so that an operator needs one setting and never an internal one.
+"""The `(section, key)` of each limit that must fit the largest value, transaction or response. These limits are raised
+automatically, so that an operator needs one setting and never an internal one. Each is listed after those on which its
+minimum depends.
 """
 
 Value = str | int | float | bool
@@ -119,8 +120,8 @@ def load(
 
 
 def implied_value(config: Config, section: str, key: str) -> object:
-    """Returns the value of a setting that no source sets, beside the other settings of `config`. That is its default,
-    or for one of `DERIVED_LIMITS` the minimum that they require, rounded up to whole MiB.
+    """Returns the value that `section.key` gets if the operator does not set it. That is its default, but one of
+    `DERIVED_LIMITS` rises to what the other settings in `config` require, rounded up to whole MiB.
     """
     item = _field(section, key)
     if (section, key) not in DERIVED_LIMITS:
@@ -191,7 +192,10 @@ def _field(section: str, key: str) -> "Field[object]":
 
 
 def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings in a TOML file. Raises: `ConfigError` for an unreadable file or an unknown name."""
+    """Returns the settings in a TOML file, by `(section, key)`.
+
+    Raises: `ConfigError` for an unreadable file or an unknown name.
+    """
     try:
         with path.open("rb") as file:
             document = tomllib.load(file)
@@ -214,7 +218,7 @@ def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
 
 
 def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings in the environment. Raises: `ConfigError` for an unknown name."""
+    """Returns the settings in the environment, by `(section, key)`. Raises: `ConfigError` for an unknown name."""
     found = {}
     for name, raw in sorted(environ.items()):
         if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
@@ -228,7 +232,7 @@ def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSe
 
 
 def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings on the command line. Raises: `ConfigError` for an unknown name."""
+    """Returns the settings on the command line, by `(section, key)`. Raises: `ConfigError` for an unknown name."""
     found = {}
     for path, raw in flags.items():
         section, _, key = path.partition(".")

@@ -20,7 +20,8 @@ OFF = "off"
 
 
 def parse_per_port(text: str) -> dict[str, str]:
-    """Returns the values of a per-port setting by port, with "" for `off`. The names of the ports are not checked.
+    """Parses a per-port setting, such as `node.crt, admin=off`, into its values by port name. The general value has the
+    key `ALL_PORTS`, and `off` becomes "". The names of the ports are not checked.
 
     Raises: `ValueError` if a port has no value, or two.
     """
@@ -48,7 +49,7 @@ class PortTls:
 
 
 def tls_of(tls: TlsSection, port: str) -> PortTls:
-    """Returns the TLS settings of `port`. A port has TLS if it has a certificate, and the peer port's is mutual."""
+    """Returns the TLS settings of `port`. A port has TLS if it has a certificate. TLS on the peer port is mutual."""
 
     def value(text: str) -> str:
         values = parse_per_port(text)

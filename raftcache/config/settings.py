@@ -86,7 +86,7 @@ class Setting:
 
     kind: SettingType
     description: str
-    """The text for operators. An internal setting has none."""
+    """The explanation of the setting for operators. It is empty for an internal setting."""
     lo: int = 0
     hi: int = 0
     choices: tuple[str, ...] = ()
@@ -155,7 +155,7 @@ def _choice(*choices: str, description: str = "") -> dict[str, Setting]:
 
 
 def _per_port(ports: tuple[str, ...], *choices: str, description: str = "") -> dict[str, Setting]:
-    """Describes a setting that may differ between `ports`. Each value is one of `choices`, or any text without them."""
+    """Describes a setting that may differ between `ports`. If `choices` are given, each value must be one of them."""
     return {_KEY: Setting(SettingType.PER_PORT, description, choices=choices, ports=ports)}
 
 

@@ -285,7 +285,7 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port that is to ask for certificates, and cannot."""
+    """Yields a violation for each port that should check client certificates, but lacks `tls.ca` or server support."""
     for port in PORTS:
         tls = tls_of(config.tls, port)
         if getattr(config.listen, port) and tls.client_auth != OFF and not tls.ca:
