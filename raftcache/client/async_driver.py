@@ -39,7 +39,9 @@ LINGER_SECONDS = 1.0
 
 
 class AsyncDriver:
-    """Runs flows in the caller's task. It belongs to one process and one event loop."""
+    """Runs flows, the generators that yield a call's I/O steps, in the caller's task. It belongs to one process and one
+    event loop.
+    """
 
     def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop, cluster: str = "") -> None:
         self.core = new_core(options, asyncio.Event, cluster)
@@ -82,7 +84,7 @@ class AsyncDriver:
         await _await_shielded(self._closing)
 
     async def _close(self) -> None:
-        """Closes the client, after the releases that still need its connections."""
+        """Closes the client. It first waits for shielded tasks, which may need its connections to release locks."""
         await self.refreshes.close()
         if self._shielded:
             await asyncio.wait(self._shielded, timeout=LINGER_SECONDS)
@@ -95,7 +97,7 @@ class AsyncDriver:
         await self.transport.close()
 
     async def _run_step(self, step: Step) -> Any:
-        """Performs one step of a flow, and returns what `flows.steps` lists for it."""
+        """Performs one I/O step. Returns the response or `CallFailure` of each call, a shielded flow's result, or None."""
         match step:
             case ClientCall():
                 return await self._call(step)

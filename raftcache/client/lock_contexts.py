@@ -264,8 +264,9 @@ def _forbid_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
 
 
 def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
-    """Checks that the whole body of `function` would run while the lease is held. Raises: `TypeError` for a generator,
-    or if `is_async` does not match.
+    """Checks that the whole body of `function` would run while the lease is held.
+
+    Raises: `TypeError` for a generator, for a plain function with `is_async`, or for a coroutine function without it.
     """
     for layer in (function, inspect.unwrap(function)):
         if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):

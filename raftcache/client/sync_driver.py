@@ -74,7 +74,9 @@ class SyncMessageStream(Generic[Request, Response]):
 
 
 class SyncDriver:
-    """Runs flows in the caller's thread. It is thread-safe, and belongs to one process."""
+    """Runs flows, the generators that yield a call's I/O steps, in the caller's thread. It is thread-safe, and belongs
+    to one process.
+    """
 
     def __init__(self, options: ClientOptions, cluster: str, transport: BlockingTransport) -> None:
         self.core = new_core(options, Event, cluster)
@@ -125,7 +127,7 @@ class SyncDriver:
         self.transport.close()
 
     def _run_step(self, step: Step) -> Any:
-        """Performs one step of a flow, and returns what `flows.steps` lists for it."""
+        """Performs one I/O step. Returns the response or `CallFailure` of each call, a shielded flow's result, or None."""
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]

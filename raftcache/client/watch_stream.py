@@ -32,13 +32,16 @@ WATCH: Final = StreamMethod[WatchRequest, WatchResponse](f"{SERVICE}/Watch", Wat
 PROGRESS_MS: Final = 1000
 """The interval at which the node is asked to send a progress mark, which is a response without events."""
 SILENCE_SECONDS: Final = 2.5
-"""A watch stream that is silent for this long counts as dead, because two progress marks are missing by then."""
+"""A watch stream that is silent for this long counts as dead: two of the node's periodic responses are missing by then.
+"""
 RETRY_SECONDS: Final = 0.1
 """The delay before a failed watch stream is opened again. An election takes ten times as long."""
 
 
 class _ResumeState:
-    """Decides for both kinds of watch which responses reach the user, and when and where a stream is reopened."""
+    """The base of the blocking and asyncio watch streams. It reassembles responses that arrive in fragments, and
+    decides when and at which node a failed stream is reopened.
+    """
 
     def __init__(self, core: ClientCore, create: WatchCreate, timeout: float) -> None:
         self._core = core
@@ -80,7 +83,7 @@ class _ResumeState:
         return self._endpoint
 
     def _on_waited(self, began: float) -> None:
-        """Counts the wait since `began` towards the limit on silence and the watch's timeout."""
+        """Adds the time since `began` to the seconds waited for any response, and to those waited for a complete one."""
         waited = self._now() - began
         self._silent_seconds += waited
         self._failing_seconds += waited
@@ -108,7 +111,7 @@ class _ResumeState:
         return []
 
     def _on_silence(self) -> None:
-        """Drops a stream that has stopped sending progress marks, and prepares a new one."""
+        """Drops a stream that has sent nothing for `SILENCE_SECONDS`, and prepares a new one."""
         self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
 
     def _recover(self, failure: CallFailure) -> None:

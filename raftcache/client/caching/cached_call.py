@@ -70,14 +70,15 @@ succeed; but if results are never stored, callers must not queue up.
 """
 
 _HEADER = Struct(">16s16sd?")
-"""The header of a stored result: its variant, its fingerprint, the final seconds of the TTL in which it is stale, and
-whether it is None. The encoded value follows.
+"""The header of a stored result: the call's variant (see `CallKey`), the fingerprint that detects invalidation, the
+final seconds of the TTL in which the result is stale, and whether it is None. The encoded value follows.
 """
 _FORMAT = b"raftcache memo 3"
-"""The version of the storage format. It is part of the fingerprint, so results of another format are misses."""
+"""The version of the storage format. Each result stores a hash that covers it, so results of another format are misses.
+"""
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
-"""The calls that have claimed a computation in this context, or in the one that it was copied from. Some may have ended
-since.
+"""The `@cached` calls that took the right to compute a result in this `contextvars` context, or in the one that it was
+copied from. Some may have ended since.
 """
 
 
@@ -115,7 +116,7 @@ class ComputeClaim:
     token: bytes
     """The random value that the claim's key must still have when the result is stored."""
     fingerprint: bytes
-    """The hash of the tags' tokens before the computation, which is stored with the result."""
+    """A hash of the tags' state before the computation. It is stored with the result, to detect invalidations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,13 +128,18 @@ class _Lookup:
     entry: Entry | None
     tags: list[Entry | None]
     generation: int
-    """The revision that created the first variant's key, if `key` is that of another variant; else 0."""
+    """If several results share one cache key, the revision that created the first of them, whose deletion invalidates
+    the others. It is 0 if `key` holds that first result.
+    """
 
 
 class CachedCall:
     """Performs the cache operations for one call of a `@cached` function. Its user calls `lookup` first, `store` with
     the computed result after a miss, and `release` in any case. A background refresh calls `claim_refresh` in place of
     `lookup`.
+
+    The *claim* is a key that gives one caller the right to compute the result. Each invalidation tag has a key with a
+    random *token*, whose deletion invalidates the tag's results.
     """
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
@@ -147,9 +153,9 @@ class CachedCall:
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: ComputeClaim | None = None
         self._leases: dict[bytes, int] = {}
-        """The lease of each key that this caller may have created: first its claim, then the tokens of tags."""
+        """Maps each key that this caller may have created to its lease id: first the claim, then the tags' keys."""
         self._detach_operations: dict[bytes, ops.Operation[Any]] = {}
-        """For each of those tokens, the operation that detaches it from its lease."""
+        """Maps the key of each leased tag token to the operation that detaches it from its lease."""
         self._awaited_claims: set[int] = set()
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
@@ -230,7 +236,7 @@ class CachedCall:
         )
 
     def _read(self) -> Flow[_Lookup]:
-        """Reads the stored result of this call's variant, and the tokens of its tags."""
+        """Reads the stored result for this call's arguments, and the tokens of its tags."""
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
         self._core.breaker.on_response(self._shards())
         if entry is None or len(entry.value) < _HEADER.size or entry.value.startswith(self._variant):
@@ -297,8 +303,8 @@ class CachedCall:
         return tokens
 
     def _lease_for(self, key: bytes) -> Flow[int]:
-        """Returns the id of the lease for `key`, which is granted on first use. It outlasts the longest wait for other
-        callers and an overdue computation after it.
+        """Returns the id of the lease for `key`, which is granted on first use. The lease lasts long enough to wait for
+        other callers, and then to overrun `compute_timeout` by `OVERDUE_SECONDS`.
         """
         ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
 

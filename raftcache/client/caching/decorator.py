@@ -43,7 +43,7 @@ _LOG = logging.getLogger("raftcache.cached")
 REFRESH_BACKOFF_NS = 1_000_000_000
 """How long a result is not refreshed in the background after a failure, so that hits do not flood a failing database."""
 FAILURES_REMEMBERED_MAX = 4096
-"""For how many results of one function that backoff is kept, in about 2 MB."""
+"""The most failed background refreshes that one function remembers in order to back off. They take about 2 MB."""
 
 
 @dataclass(slots=True)
@@ -207,7 +207,7 @@ class _FunctionCache:
         # The counters have no lock, which a forked child could inherit in the locked state.
         self._info = CacheInfo()
         self._failed_ns: dict[tuple[bytes, ...], int] = {}
-        """When the background refresh of each result has last failed."""
+        """Maps a result's `CachedCall.identity` to the monotonic time at which its background refresh last failed."""
 
     def info(self) -> CacheInfo:
         """Returns a copy of the function's counts of hits, misses and refreshes in this process."""

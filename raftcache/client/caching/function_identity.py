@@ -43,7 +43,7 @@ class _Definition:
 
 
 _DEFINITIONS: dict[tuple[Hashable, str, bytes], _Definition] = {}
-"""The functions with default keys in this process, by key space, name and hash of the source file."""
+"""This process's `@cached` functions with default keys, by (cluster and namespace, name, hash of the source file)."""
 
 
 def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:

@@ -27,14 +27,16 @@ def module_name(module_globals: Mapping[str, Any]) -> str:
 
 
 def class_name(cls: type) -> str:
-    """Returns the name of a class with that of its module."""
+    """Returns the name of a class as `module.Class`."""
     module = sys.modules.get(cls.__module__)
     return f"{module_name(vars(module)) if module else cls.__module__}.{cls.__qualname__}"
 
 
 @cache
 def _name_of_file(file: str, *, is_main: bool) -> str:
-    """Returns the file's name, preceded by the directories above it that have an `__init__.py`; empty if there is no such file."""
+    """Returns the dotted module name of `file`, or "" if there is no such file. The directories above it that have an
+    `__init__.py` count as its packages.
+    """
     # A script is often started through a symbolic link with another name.
     path = Path(file).resolve() if is_main else Path(file).absolute()
     if not path.is_file():

@@ -207,7 +207,7 @@ class BatchRun:
         return chunks
 
     def _fill(self, message: kv_pb2.Operation, item: _BatchItem) -> None:
-        """Copies an operation into `message`, with the stamp of a write or the consistency of a read."""
+        """Copies an operation into `message`, with a write's session and sequence number, or a read's consistency."""
         filled = fill_operation(message, item.operation)
         if item.reserved is not None:
             stamp(filled, item.reserved)
@@ -215,7 +215,9 @@ class BatchRun:
             filled.consistency = types_pb2.CONSISTENCY_STALE
 
     def _on_result(self, item: _BatchItem, result: Any) -> CallFailure | None:
-        """Settles an operation with its protobuf result or `CallFailure`, or returns the failure for a retry."""
+        """Records an operation's outcome from `result`, a protobuf result or `CallFailure`. If the operation must be
+        retried, it returns the failure instead.
+        """
         retry, operation = self._retry, item.operation
         if type(result) is not CallFailure:
             name = result.WhichOneof("result")

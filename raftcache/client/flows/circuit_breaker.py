@@ -20,10 +20,11 @@ SHARD_OPEN_SECONDS: Final = 3.0
 an outage.
 """
 PROBE_SECONDS: Final = 1.0
-"""The timeout of a probe. It is enough for a new TLS connection to another continent."""
+"""The timeout of the request that probes an open circuit. It is enough for a new TLS connection to another continent.
+"""
 
 _CLUSTER: Final = None
-"""The key of the whole cluster's circuit among those of the shards."""
+"""Stands for the whole cluster in the circuit breaker's dict, whose other keys are shard ids."""
 
 
 class CircuitOpen(DeadlineExceeded):
@@ -31,7 +32,11 @@ class CircuitOpen(DeadlineExceeded):
 
 
 class CircuitBreaker:
-    """The circuits of one client. Threads share them without a lock: a race causes one probe more or less."""
+    """One client's circuits: one for each shard, and one for the whole cluster. A timeout opens a circuit, which then
+    refuses all calls but a periodic *probe*.
+
+    Threads share the circuits without a lock: a race causes one probe more or less.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -39,9 +44,9 @@ class CircuitBreaker:
         """The open circuits, by shard, each with the monotonic time of its next probe."""
 
     def admit(self, shards: Collection[int]) -> None:
-        """Lets a call to these shards begin, as the probe if one is due.
+        """Checks that a call to `shards` may begin. If a probe is due, this call becomes the probe.
 
-        Raises: `CircuitOpen` if one of its circuits is open and not yet due for a probe.
+        Raises: `CircuitOpen` if the circuit of the cluster or of one of `shards` is open, and no probe is due.
         """
         probe_at_ns = self._probe_at_ns.copy()
         circuits = [circuit for circuit in (_CLUSTER, *shards) if circuit in probe_at_ns]
@@ -61,7 +66,7 @@ class CircuitBreaker:
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Opens the circuits of these shards, and that of the cluster unless all of theirs were open already."""
+        """Opens the circuits of `shards`. If any of them was closed, it also opens the cluster's circuit."""
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)
         for shard in shards:

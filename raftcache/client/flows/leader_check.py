@@ -20,9 +20,9 @@ REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
 
 
 def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
-    """Returns True if the endpoint of `call` still reports the same leaders, or does not respond.
+    """Returns True if the endpoint of `call` still reports `leaders`, or does not respond.
 
-    `leaders` has the address of each written shard's leader at the time of sending, or None where that was not known.
+    `leaders` maps each shard that `call` writes to its leader's address when `call` was sent, or to None if unknown.
     """
     routes, now_ns = core.routes, core.clock.monotonic_ns()
     report = routes.leader_reports.get(call.endpoint)

@@ -152,7 +152,7 @@ class Lease(Generic[Signal]):
         return shielded(grant())
 
     def acquire_flow(self) -> Flow[None]:
-        """Renews the lease if its grant was slow. Raises: `LeaseExpired` if it is lost already."""
+        """Renews the new lease if granting it took so long that a renewal is due. Raises: `LeaseExpired` if it is lost."""
         if self._seconds_to_renewal() <= 0:
             yield from self._renew(None)
         self.ensure()

@@ -82,7 +82,9 @@ class OperationOutcome(NamedTuple, Generic[F]):
 
 
 class PipelineState(Generic[F]):
-    """The queued operations and the in-flight requests of one pipeline. It does no I/O and is not thread-safe."""
+    """The queued operations and the in-flight requests of one pipeline. Its *window* limits the number of unfinished
+    operations. It does no I/O and is not thread-safe.
+    """
 
     def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock, namespace: str = "") -> None:
         self.endpoint = endpoint
@@ -106,7 +108,7 @@ class PipelineState(Generic[F]):
         """Whether the latest operation has failed in a way that another node might avoid."""
 
     def can_enqueue(self) -> bool:
-        """Returns whether the window has room, or the pipeline has ended, in which case `enqueue` raises."""
+        """Returns whether the window has room, or the pipeline has ended. In the latter case `enqueue` raises at once."""
         return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
@@ -191,7 +193,7 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Frees the window of operations whose futures are completed. So slow callbacks slow the pipeline down."""
+        """Frees room in the window once the futures of `settled` are completed, so slow callbacks slow the pipeline."""
         self._unfinished -= len(settled)
 
     def expires_in(self) -> float | None:

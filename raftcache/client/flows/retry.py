@@ -55,8 +55,8 @@ BACKOFF_SECONDS_MAX = 0.5
 BACKOFF_DOUBLINGS_MAX = 6
 """How often the retry backoff doubles at most. 10 ms doubled six times is past the maximum."""
 RECALL_BACKOFF_SECONDS = 0.04
-"""The longest backoff of a write that waits for the cache of another client. It does not grow, because that wait is
-bounded, and is no sign of overload.
+"""The longest backoff of a write that waits for the recall of another client's copy. The backoff does not grow, because
+that wait is bounded, and is no sign of overload.
 """
 ATTEMPT_SECONDS_MAX = 2.0
 """The timeout of one attempt of a read, so that a node that is cut off does not use up the whole call. It is longer
@@ -252,8 +252,8 @@ class RetryState:
         return reason == SessionExpired.reason
 
     def backoff(self, failure: CallFailure, *, at_once: bool) -> float | None:
-        """Returns the seconds to wait before the next attempt, or None if the deadline is too near or every endpoint
-        has failed authentication, or is a Redis port.
+        """Returns the seconds to wait before the next attempt, or None to give up. The call gives up if its deadline is
+        too near, all endpoints have failed authentication, or all are Redis ports.
 
         `at_once` says that the next attempt goes to another endpoint; the first such retry needs no pause.
         """

@@ -76,7 +76,7 @@ class LeaderReport:
     """
 
     def is_recent(self, now_ns: int) -> bool:
-        """Returns whether the report is younger than every write that has waited long enough to be checked."""
+        """Returns whether the report is fresh enough to reuse: it is newer than any write that counts as slow by now."""
         return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 
@@ -120,7 +120,7 @@ class ClientRoutes:
     def shard_of(self, slot: int, *, of_key: bool = True) -> int:
         """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative.
 
-        `of_key` says that it is the slot of a key, which a pinned namespace overrides, and not that of a lease.
+        With `of_key`, the slot of a pinned namespace replaces `slot`. Pass False for the slot of a lease.
         """
         table = self.table
         if table is None or slot < 0:
@@ -144,7 +144,9 @@ class ClientRoutes:
         return self._direct
 
     def leader_endpoint(self, shard: int) -> str:
-        """Returns the address of the leader of `shard`, or "" if that is unknown or must not get the credentials."""
+        """Returns the address of the leader of `shard`, or "" if it is unknown. It also returns "" for a remote leader
+        if the client may contact only this machine.
+        """
         leader = self.leaders.get(shard, "")
         return "" if self._loopback_only and not is_loopback_endpoint(leader) else leader
 
@@ -172,7 +174,9 @@ class ClientRoutes:
         return endpoint
 
     def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """Picks the best available endpoint for `shard`, in the order that the module describes."""
+        """Picks an available endpoint for `shard`. Direct routing prefers the leader, unless the read is `stale`, and
+        then any replica.
+        """
         failed = self._failed_ns
         if self._direct and shard != NO_SHARD:
             if not stale:

@@ -54,7 +54,7 @@ class WriteSession:
         """
 
     def free_sequences(self) -> int:
-        """Returns how many sequence numbers are left in the window."""
+        """Returns how many more sequence numbers may be reserved before the session reaches its limit, `WINDOW`."""
         return self.first_unacked + WINDOW - self.next_sequence
 
 
@@ -66,7 +66,7 @@ class ReservedSequence(NamedTuple):
 
 
 class _CurrentSession:
-    """The session with one shard, if any, and the callers that wait for it to open or for room in its window."""
+    """The session with one shard, if any, and the callers that wait for it to open or to have a free sequence number."""
 
     __slots__ = ("opening", "session", "waiters")
 
@@ -126,7 +126,7 @@ class WriteSessions:
             return state.session.free_sequences() > 0
 
     def release(self, reserved: ReservedSequence) -> None:
-        """Releases a write's sequence number. It must be called once for each."""
+        """Releases a write's sequence number. It must be called once for each reserved number."""
         session, sequence = reserved
         with self._lock:
             session.in_flight.remove(sequence)
@@ -181,8 +181,8 @@ class WriteSessions:
                 state.wake(len(state.waiters))
 
     def on_interrupt(self) -> None:
-        """Recovers from an exception such as `KeyboardInterrupt`, after which a write may never release its sequence
-        number or finish opening a session, and would block later writes for ever.
+        """Unblocks the sessions after an exception such as `KeyboardInterrupt`. The interrupted write may never release
+        its sequence number or finish opening a session, which would block later writes for ever.
         """
         with self._lock:
             for state in list(self._by_shard.values()):

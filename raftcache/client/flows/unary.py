@@ -67,7 +67,9 @@ def run_operation(
 
 
 def allows_stale(core: ClientCore, consistency: str | None) -> bool:
-    """Returns whether a read may be stale; None means the client's default. Raises: `ConfigError` for a bad value."""
+    """Returns whether `consistency` allows a stale read; None means the client's default. Raises: `ConfigError` for a
+    bad value.
+    """
     if consistency is None:
         return core.options.consistency == "stale"
     check_consistency(consistency)
@@ -173,7 +175,7 @@ def route_attempt(
     writes: bool,
     stale: bool = False,
 ) -> ClientCall:
-    """Picks the endpoint for `shard`, records it in `retry`, and returns the next attempt."""
+    """Picks the endpoint for `shard`, records it in `retry`, and returns the `ClientCall` of the next attempt."""
     retry.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
     return make_attempt(core, retry, retry.endpoint, method, message, (shard,) if writes else ())
 
@@ -181,7 +183,9 @@ def route_attempt(
 def make_attempt(
     core: ClientCore, retry: RetryState, endpoint: str, method: UnaryMethod, message: Any, written: Collection[int]
 ) -> ClientCall:
-    """Begins an attempt and returns its step. `written` has the shards that it writes to, and is empty for a read."""
+    """Begins an attempt and returns the `ClientCall` to send. `written` has the shards that the request writes to, and
+    is empty for a read.
+    """
     routes = core.routes
     seconds = retry.start_attempt(writes=bool(written))
     call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)

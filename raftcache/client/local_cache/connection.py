@@ -66,7 +66,7 @@ class CacheConnection:
         self._waker: socket.socket | None = None
         self._is_woken = False
         self._failure = ("", -math.inf)
-        """Why the last stream has failed, and from when another may be opened."""
+        """The reason why the last stream failed, and the earliest time at which another may be opened."""
         self._failures = 0
         self._close_by = math.inf
 

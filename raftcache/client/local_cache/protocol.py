@@ -15,7 +15,9 @@ from raftcache.v1.cache_pb2 import CacheHello, CacheRequest, CacheResponse
 FETCHES_MAX: Final = 4096
 """The most keys of one shard that a client has asked to cache without a response yet."""
 EXTENSIONS_PER_GRANT: Final = 3.2
-"""How often a delegation is extended per grant. By default that is every 0.5 s, so two requests may be lost."""
+"""How many times a client asks to extend a delegation within its granted duration. By default that is every 0.5 s, so
+the delegation survives two lost requests.
+"""
 UNUSED_SECONDS_MAX: Final = 30.0
 """A client stops caching a shard's keys if it has read none for this long, so that the Raft group can quiesce."""
 RECALLED_SECONDS: Final = 1.0
@@ -33,7 +35,7 @@ class CacheProtocol:
         self._by_id: dict[int, HeldDelegation] = {}
         self._by_shard: dict[int, HeldDelegation] = {}
         self._refusals: dict[int, tuple[str, float]] = {}
-        """For each shard, why the node last forbade caching its keys, and from when the client may ask again."""
+        """Maps a shard to (why the node last forbade caching its keys, the earliest time to ask again)."""
         self._outbox: list[CacheRequest] = []
 
     def hello(self, token: bytes) -> CacheRequest:
@@ -126,7 +128,9 @@ class CacheProtocol:
             self._end(delegation, reason)
 
     def _extend(self, delegation: HeldDelegation, now: float) -> None:
-        """Queues an extension of `delegation`, with the oldest unreported reads if the leader asks for them."""
+        """Queues a request to extend `delegation`. If the leader wants to know which keys were read from the cache, the
+        request lists the oldest unreported ones.
+        """
         request = CacheRequest(delegation=delegation.id, shard=delegation.shard, extend_at=now)
         if delegation.reports_reads:
             request.read.extend(self._store.take_read(delegation, CACHE_LIST_KEYS_MAX))

@@ -32,7 +32,7 @@ UNREAD_SECONDS_MAX: Final = 60.0
 MADV_WIPEONFORK: Final = 18
 """The flag of madvise(2), since Linux 4.14, for which Python has no name."""
 SECOND_CHANCES_MAX: Final = 16
-"""How many recently read copies one eviction passes over."""
+"""The limit on how many recently read copies one eviction skips in its search for an unread one."""
 
 
 class HeldDelegation:
@@ -121,9 +121,9 @@ class CopyStore:
         self._copies: OrderedDict[bytes, _Copy] = OrderedDict()
         """The copies, the least recently read first."""
         self._by_text: dict[str, _Copy] = {}
-        """The same copies by their key as a string, which saves a hit a quarter of its time."""
+        """The copies, indexed by their key as a `str`. That saves a quarter of the time of a cache hit."""
         self._notes: dict[int, tuple[str, float]] = {}
-        """Why a key has no copy, and from when it may be fetched, by the hash of the key."""
+        """Maps the hash of a key to (why it has no copy, the earliest time to fetch one)."""
         self._older_notes: dict[int, tuple[str, float]] = {}
         self._notes_max = min(NOTES_MAX, (bytes_max - self.copy_bytes_max) // NOTE_BYTES // 2 + 1)
 

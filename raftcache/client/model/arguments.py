@@ -21,10 +21,9 @@ SECONDS_MAX: Final = 1e9
 
 
 def check_seconds(name: str, value: float) -> float:
-    """Returns the argument `name` as a float number of seconds. 0 and negative numbers pass, and mean that the time is
-    over.
+    """Returns `value` as a float number of seconds. 0 and negative numbers pass, and mean that the time is over.
 
-    Raises: `InvalidRequest` if it is no number, or too large.
+    Raises: `InvalidRequest`, naming the argument `name`, if `value` is not a number or is too large.
     """
     if isinstance(value, Real) and -SECONDS_MAX <= value <= SECONDS_MAX:
         return float(value)
@@ -34,7 +33,9 @@ def check_seconds(name: str, value: float) -> float:
 
 
 def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> int:
-    """Returns the argument `name` as an int. Raises: `InvalidRequest` if it is no integer in `[lo, hi]`."""
+    """Returns `value` as an int. Raises: `InvalidRequest`, naming the argument `name`, unless it is an integer in `[lo,
+    hi]`.
+    """
     try:
         number = index(value)
     except TypeError:
@@ -45,8 +46,8 @@ def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_
 
 
 def check_list(name: str, values: Iterable[T], cls: type[T], example: str) -> list[T]:
-    """Returns the argument `name` as a list. Raises: `TypeError` unless it is an iterable of `cls`; `example` tells the
-    user how to make such items.
+    """Returns `values` as a list. Raises: `TypeError` unless it is an iterable of `cls`. The message names the argument
+    `name`, and shows `example` of how to make such items.
     """
     wrong: list[object] = [values]
     if hasattr(values, "__iter__"):

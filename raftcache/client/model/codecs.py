@@ -61,7 +61,9 @@ def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
 
 
 def _check_equal(value: Any, decoded: Any) -> None:
-    """Raises a `ValueError` that names the first difference by type, since values may be secret. NaN equals NaN."""
+    """Raises `ValueError` if `decoded` differs from `value`; NaN equals NaN. The message names only the types at the
+    first difference, since values may be secret.
+    """
     if value == decoded or all(isinstance(each, float) and math.isnan(each) for each in (value, decoded)):
         return
     if isinstance(value, dict) and isinstance(decoded, dict) and len(value) >= len(decoded):

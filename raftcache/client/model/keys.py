@@ -12,10 +12,10 @@ NAME_BYTES_MAX = 200
 
 
 def encode_key(key: str | bytes, *, may_be_empty: bool = False) -> bytes:
-    """Returns a key as bytes; a `str` is encoded as UTF-8. A key that is only looked up `may_be_empty`, and is then
-    absent.
+    """Returns a key as bytes; a `str` is encoded as UTF-8. Lookups pass `may_be_empty`, because for them the empty key
+    is merely absent.
 
-    Raises: `TypeError` for other types; `InvalidRequest` for the empty key.
+    Raises: `TypeError` for other types; `InvalidRequest` for the empty key, unless `may_be_empty`.
     """
     if type(key) is str:
         key = key.encode()

@@ -537,7 +537,7 @@ def txn(
 
 
 def _parse_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
-    """Parses the response of a transaction. `kinds` lists the types of the operations in each branch."""
+    """Parses the response of a transaction. `kinds` maps "then" and "otherwise" to the types of their operations."""
     results: list[OperationValue] = []
     for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
         name = item.WhichOneof("result")

@@ -104,7 +104,7 @@ class AsyncTransport:
         return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster, authorization), method)
 
     async def channels(self) -> Http2Channels:
-        """Returns the channels, and creates them on first use. Raises: `ConfigError`, `ClientClosed`."""
+        """Returns the HTTP/2 channels to all nodes, created on first use. Raises: `ConfigError`, `ClientClosed`."""
         return self._channels or await self._open_channels()
 
     async def close(self) -> None:
@@ -115,7 +115,7 @@ class AsyncTransport:
             await guard.aclose()
 
     async def _open_channels(self) -> Http2Channels:
-        """Creates the channels, to be closed when the event loop ends. Raises: `ConfigError`, `ClientClosed`."""
+        """Creates the HTTP/2 channels, which close when the event loop ends. Raises: `ConfigError`, `ClientClosed`."""
         if self._closed:
             raise ClientClosed("the client is closed")
         channels = self._channels = Http2Channels(self._tls, self._loop)

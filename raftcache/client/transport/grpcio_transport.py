@@ -39,12 +39,14 @@ DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 NEVER_CONNECTED: Final = "failed to connect to all addresses"
 STREAM_REFUSED: Final = "Received RST_STREAM with error code 7"
-"""By these texts grpcio reports a call that found no connection, and one that the node refused unread. If they change,
-the outcome of such a call counts as unknown, which is safe.
+"""grpcio's error text for a call that the node refused unread, as `NEVER_CONNECTED` is for one that found no
+connection. If grpcio changes these texts, the outcome of such a call counts as unknown, which is safe.
 """
 CONNECT_SECONDS: Final = 1.5 * reconnect.CONNECT_SECONDS
 FAILOVER_DELAY_SECONDS: Final = 1.5 * reconnect.FAILOVER_DELAY_SECONDS
-"""Both are longer than those of `reconnect`, because the health check adds a round trip to two or three."""
+"""How long a call waits for a connection before it tries another endpoint. This and `CONNECT_SECONDS` are longer than
+in `reconnect`, because a health check adds one round trip to the two or three of connecting.
+"""
 
 OPTIONS: Final = (
     # Despite its name, this is the timeout of an attempt to connect. That of the health check must end first.
@@ -105,7 +107,9 @@ class GrpcioTransport:
             self._channels.popitem()[1].close()
 
     def _connect(self, endpoint: str, seconds: float) -> CallFailure | None:
-        """Adds a channel to `endpoint` if that responds to a health check, even with an error. Returns the check's failure."""
+        """Opens a channel to `endpoint`, sends a health check, and returns the check's failure, if any. The channel is
+        kept if the node responds, even with an error.
+        """
         self._channels[endpoint] = _new_channel(endpoint, self._tls)
         check: Any = self._channels[endpoint].unary_unary(HEALTH_CHECK)
         try:
@@ -115,7 +119,9 @@ class GrpcioTransport:
         return None
 
     def _call_fallback(self, call: ClientCall) -> Any:
-        """Sends a call without grpcio. Later calls to its endpoint do the same for as long as they reach it."""
+        """Sends a call over the client's own HTTP/2 instead of grpcio. Later calls to this endpoint do the same, until
+        one fails to reach it.
+        """
         result = self._fallback.call(call)
         if isinstance(result, CallFailure) and (result.timed_out or result.unreachable):
             self._fallback_endpoints.discard(call.endpoint)

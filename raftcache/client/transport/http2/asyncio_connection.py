@@ -106,12 +106,12 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._loop.call_soon(self.flush)
 
     def detach(self, call: Exchange) -> None:
-        """Detaches the call, and also cancels its timeout."""
+        """Detaches an ended call from its HTTP/2 stream, and cancels its timeout."""
         ConnectionState.detach(self, call)
         self.channel.deadlines.discard(call)
 
     def abandon(self, call: Exchange) -> None:
-        """Abandons the call, and lets a waiting call use the freed stream."""
+        """Resets the stream of a call that nobody awaits any more, and starts a waiting call in its place."""
         super().abandon(call)
         self.channel.dispatch_waiting(self)
 
@@ -167,7 +167,9 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._write()
 
     def _write(self) -> None:
-        """Writes the queued bytes, and closes the socket if the connection has ended or is fully drained."""
+        """Writes the queued bytes. It closes the socket if the connection has ended, or is shutting down and has no
+        calls left.
+        """
         transport = self._transport
         if transport is None or not self._is_usable():
             return
@@ -206,7 +208,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def _on_silent(self) -> None:
-        """Tells the channel, and schedules a write, which closes the socket if no call is left on it."""
+        """Reports a missed PING to the channel, and schedules a write, which closes the socket if no call is left."""
         self.channel.on_silent(self)
         self.schedule_write()
 

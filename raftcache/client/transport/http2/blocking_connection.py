@@ -232,7 +232,7 @@ def _await_settings(connection: BlockingConnection, seconds_left: Callable[[], f
 
 
 def _countdown(clock: Clock, timeout: float) -> Callable[[], float]:
-    """Returns a function that gives what is left of `timeout` seconds from now, and then raises `TimeoutError`."""
+    """Returns a function that gives the seconds left of `timeout`, or raises `TimeoutError` once none are left."""
     until_ns = clock.monotonic_ns() + int(timeout * NS_PER_SECOND)
 
     def seconds_left() -> float:

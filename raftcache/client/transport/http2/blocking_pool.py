@@ -72,7 +72,9 @@ class PoolContext:
 
 
 class BlockingPool:
-    """A thread-safe pool of connections to one endpoint."""
+    """A thread-safe pool of connections to one endpoint. A connection is *idle*, *checked out* for the exclusive use of
+    one thread, or *shared* by many calls and served by a background thread.
+    """
 
     def __init__(self, endpoint: str, context: PoolContext) -> None:
         self._endpoint = endpoint
@@ -163,7 +165,9 @@ class BlockingPool:
             self._fail_waiting(None)
 
     def _dispatch(self) -> None:
-        """Starts waiting calls on free streams. For the rest it dials, or fails them if the node is unreachable."""
+        """Starts waiting calls on free streams. If calls remain, it opens another connection, or fails them if the node
+        is unreachable.
+        """
         if self._context.closed:
             self._fail_waiting(None)
         waiting = self._waiting

@@ -181,7 +181,9 @@ class BlockingTransport:
 
 
 def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection], now_ns: int) -> None:
-    """Sends a call on a checked-out connection, which it records in `checked_out`, or else on a shared one."""
+    """Sends a call on a connection that this thread uses exclusively, or else on a shared one. `checked_out` maps each
+    pool to this thread's connection, and is updated.
+    """
     if one.call.timeout <= 0:
         one.expire()
         return

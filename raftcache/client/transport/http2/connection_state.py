@@ -69,7 +69,7 @@ class ConnectionState:
         """The highest HTTP/2 stream id of which bytes may have been written to the socket."""
         self._shapes: dict[tuple[str, int | None, str, str], RequestTemplate] = {}
         self.waiting_since_ns: int | None = None
-        """The monotonic time since which the node's bytes are awaited in vain, or None if none are expected."""
+        """The monotonic time at which the current wait for the node's bytes began, or None if none are expected."""
         self.ping_deadline_ns: int | None = None
         """The monotonic time at which the outstanding PING is overdue, or None if there is no such PING."""
         self._next_ping_ns = now_ns
@@ -236,7 +236,7 @@ class ConnectionState:
                     assert_never(event)
 
     def _lose(self, call: Exchange, why: str) -> None:
-        """Fails a call whose stream was reset. The failure is definite only if no byte was or can still be sent."""
+        """Fails a call whose stream was reset. Its outcome is unknown if any byte of it was sent, or may still be."""
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
         may_leave = call.stream.id <= self._last_written_stream_id or self._is_usable()

@@ -48,7 +48,7 @@ can tell its outcome.
 
 _AGENT: Final = f"raftcache-python/{VERSION}"
 _OK: Final = object()
-"""The marker that is cached in `parsed` of trailers with gRPC status OK, so that they are parsed only once."""
+"""The value of `HeaderList.parsed` for trailers whose gRPC status is OK, so that they are parsed only once."""
 
 CallOutcome = bytes | CallFailure
 """The outcome of a call: the bytes of its response message, or its failure."""
@@ -164,7 +164,9 @@ class Exchange:
         self.settle(failure)
 
     def parse_head(self, headers: HeaderList) -> ResponseHead:
-        """Sets and returns `head`. The parsed result is cached on `headers`, which responses share."""
+        """Parses the response's headers into `self.head`, and returns that. The result is cached on `headers`, which
+        identical responses share.
+        """
         head: ResponseHead | None = headers.parsed
         if head is None:
             head = headers.parsed = parse_response_head(headers)

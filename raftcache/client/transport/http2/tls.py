@@ -22,9 +22,9 @@ class ReloadableTls:
         self.current = client_context(tls)
 
     def reload(self) -> bool:
-        """Rebuilds `current` if the certificate files have changed, and returns whether it did.
+        """Rebuilds the SSL context if the certificate files have changed, and returns whether it did.
 
-        The old object stays while the files do not fit together, because they are replaced one after the other.
+        The old context stays while the files do not fit together, because they are replaced one after the other.
         """
         seen = self._file_versions()
         if seen == self._loaded_versions:
