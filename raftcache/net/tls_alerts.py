@@ -56,7 +56,7 @@ def alert_of(error: ssl.SSLError) -> bytes:
 
 @contextlib.contextmanager
 def sending_alert(connected: socket.socket) -> Iterator[None]:
-    """Surrounds a client's handshake on `connected`. If that fails, it sends the alert and re-raises."""
+    """Wraps a client's TLS handshake on `connected`. If the handshake fails, it sends the TLS alert and re-raises."""
     # A second descriptor: the event loop closes its own before anybody could use it.
     with connected.dup() as duplicate:
         try:

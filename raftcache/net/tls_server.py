@@ -71,7 +71,9 @@ _RECORD_BYTES_MAX = 1 << 14
 
 
 class _ServerSslObject(AlertKeepingSslObject):
-    """Also attaches the client's certificate to the error of a failed handshake, for the log."""
+    """A server's TLS state for one connection. It attaches the client's certificate to the error of a failed handshake,
+    for the log.
+    """
 
     certificate = b""
 
@@ -161,7 +163,7 @@ class TlsServer:
         self._waiting: FairQueue[_PendingConnection] = FairQueue()
         """The connections whose handshake has not begun, by remote host."""
         self._ready: FairQueue[_PendingConnection] = FairQueue()
-        """Those of them whose first record has arrived."""
+        """The waiting connections whose first TLS record has arrived, so that their handshake can begin."""
         self._handshakes: dict[asyncio.Task[None], _PendingConnection] = {}
         self._last_ended = 0.0
         """The event loop's time at which a handshake last ended."""
@@ -252,7 +254,9 @@ class TlsServer:
             self._loop.call_soon(self._begin_handshakes)
 
     def _begin_handshakes(self) -> None:
-        """Starts the handshakes of some ready connections, or makes room for them."""
+        """Starts handshakes for some connections whose first TLS record has arrived. If too many are running, it
+        cancels slow ones instead.
+        """
         self._begin_scheduled = False
         if self._waiting and not self._check_scheduled:
             self._check_scheduled = True
@@ -281,10 +285,12 @@ class TlsServer:
             self._schedule_handshakes()
 
     def _make_room(self, host: str, counts: Counter[str]) -> None:
-        """Cancels, for a connection of `host`, the failed handshakes and the slow ones of hosts with higher `counts`.
+        """Cancels handshakes to make room for one from `host`. `counts` maps each host to its number of running
+        handshakes.
 
-        Among equals it cancels only one, and only if none has ended for a while. A busy client that opens many connections
-        would otherwise lose each handshake to its next.
+        It cancels all failed handshakes, and the slow ones of hosts with a higher count than `host`. For hosts with an
+        equal count it cancels only one, and only if no handshake has ended for a while. Otherwise each new connection
+        of a busy client would cancel its previous one.
         """
         now = self._loop.time()
         for task, pending in self._handshakes.items():

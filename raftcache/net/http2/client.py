@@ -54,7 +54,9 @@ class _ResponsePattern:
 
 
 class Http2ClientConnection(Http2Connection):
-    """The client's end of an HTTP/2 connection, as a state machine without I/O."""
+    """The client's end of an HTTP/2 connection, as a state machine without I/O. It keeps the encoded headers and
+    trailers of one response as a *pattern*, by which it recognises later responses without parsing them.
+    """
 
     _enable_push_max = 0
     _recently_reset_max = 4_000
@@ -101,7 +103,9 @@ class Http2ClientConnection(Http2Connection):
         return stream
 
     def _on_frames(self, data: bytes, position: int) -> int:
-        """Tries the fast path for responses that match the pattern, and parses the remaining frames."""
+        """Handles the complete frames from `position` on, and returns the position after them. It tries the pattern
+        before it parses.
+        """
         pattern = self._pattern
         if (
             pattern is not None
@@ -143,7 +147,7 @@ class Http2ClientConnection(Http2Connection):
         return position
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
-        """Also keeps the encoded block, for `_learn_pattern`."""
+        """Decodes a header block, and keeps its encoded bytes, which may become part of the pattern."""
         self._blocks = (self._blocks[1], block)
         super()._on_header_block(stream_id, block, ended)
 
@@ -199,7 +203,9 @@ class Http2ClientConnection(Http2Connection):
             self._on_remote_ended(stream)
 
     def _on_trailers(self, stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-        """Reports the trailers and closes the stream. They join the event of the headers if that came just before."""
+        """Reports the trailers and closes the stream. If the last event is this stream's `HeadersReceived`, the
+        trailers are added to it.
+        """
         accept_trailers(stream, headers, ended)
         events = self._events
         if events and type(head := events[-1]) is HeadersReceived and head.stream is stream:
@@ -211,7 +217,7 @@ class Http2ClientConnection(Http2Connection):
         self._on_remote_ended(stream)
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
-        """Closes a stream whose response is complete, and resets it if its request is not."""
+        """Closes a stream whose response is complete. If the request is still being sent, it also resets the stream."""
         del self.streams[stream.id]
         if not stream.local_ended:
             self.sender.discard(stream)

@@ -514,7 +514,9 @@ def check_content_length(stream: Http2Stream, received: int, ended: bool) -> Non
 
 
 def expect_content_length(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-    """Records the stream's `content-length`, if any. Raises: `StreamViolation` if it has ended without that body."""
+    """Records the stream's `content-length`, if any. Raises: `StreamViolation` if it announces a body, but the stream
+    has `ended`.
+    """
     if headers.content_length is not None:
         stream.length_left = headers.content_length
         check_content_length(stream, 0, ended)

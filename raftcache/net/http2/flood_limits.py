@@ -52,7 +52,7 @@ KiB sent earns as many tokens as a call.
 
 
 class FloodGuard:
-    """Enforces one `FloodLimit` on one connection."""
+    """The token bucket that enforces one `FloodLimit` on one connection."""
 
     def __init__(self, limit: FloodLimit) -> None:
         self._limit = limit
@@ -60,9 +60,10 @@ class FloodGuard:
         self._finished = 0
 
     def spend(self, now_ns: int, finished: int) -> None:
-        """Takes a token for a received frame. `finished` is the connection's total of completed calls.
+        """Takes a token for a received frame. `finished` is the connection's total of completed calls, which earn
+        tokens.
 
-        Raises: `ConnectionViolation` if there is none.
+        Raises: `ConnectionViolation` if no token is left.
         """
         self._bucket.refill(now_ns, (finished - self._finished) * self._limit.per_finished)
         self._finished = finished

@@ -28,8 +28,8 @@ _CODED_UNITS_NS: Final = {
     for unit, unit_ns in _UNITS_NS.items()
     for padding in range(8)
 }
-"""The nanoseconds of each unit, by the bits with which a Huffman-coded timeout ends: the unit's code and the padding.
-A leading one-bit marks where they begin.
+"""Maps the final bits of a Huffman-coded timeout to the nanoseconds of its unit. A key consists of a one-bit that marks
+its start, the unit's code, and the padding.
 """
 
 

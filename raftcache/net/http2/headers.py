@@ -30,7 +30,7 @@ _VALID_FIELD_BYTES_MAX: Final = 256
 
 
 def validate_request(headers: HeaderList) -> str:
-    """Validates the headers of a request."""
+    """Returns what is wrong with the headers of a request, or "" if they are valid."""
     fields = headers.fields
     pseudo: dict[bytes, bytes] = {}
     count = 0
@@ -52,7 +52,7 @@ def validate_request(headers: HeaderList) -> str:
 
 
 def validate_response(headers: HeaderList) -> str:
-    """Validates the headers of a response."""
+    """Returns what is wrong with the headers of a response, or "" if they are valid."""
     fields = headers.fields
     if not fields or fields[0][0] != b":status" or not _is_status(fields[0][1]):
         return "a response begins with a :status of three digits"
@@ -60,12 +60,16 @@ def validate_response(headers: HeaderList) -> str:
 
 
 def validate_trailers(fields: Fields) -> str:
-    """Validates trailers, which must have no pseudo-headers (RFC 9113 §8.1)."""
+    """Returns what is wrong with the trailers, or "" if they are valid. They must have no pseudo-headers (RFC 9113
+    §8.1).
+    """
     return _validate_regular_fields(fields, None)
 
 
 def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
-    """Validates fields that must not be pseudo-headers. A `content-length` is stored in `head`."""
+    """Returns what is wrong with `fields`, which must not be pseudo-headers, or "" if they are valid. A
+    `content-length` is stored in `head`.
+    """
     for field in fields:
         # A good pseudo-header is good only in its place.
         if field in _valid_fields and field[0][:1] != b":":

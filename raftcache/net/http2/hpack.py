@@ -53,7 +53,9 @@ _CACHED_LIST_BYTES_MAX: Final = 2_048
 """The size of the largest header list that is cached. A gRPC request has about 500 bytes without a token."""
 
 TIMEOUT_PLACEHOLDER: Final = b"0n"
-"""The value that replaces every well-formed `grpc-timeout` in the lists of a decoder that separates timeouts."""
+"""The value that a decoder with `separates_timeouts` puts in place of every well-formed `grpc-timeout`, so that
+requests with different timeouts share one header list.
+"""
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
@@ -96,7 +98,7 @@ class TableEntry:
         self.value = value
         self.size = len(name) + len(value) + ENTRY_OVERHEAD_BYTES
         self.timeout_ns = NO_TIMEOUT
-        """The real value of a separated `grpc-timeout`, or else `NO_TIMEOUT`."""
+        """The real timeout if this is a `grpc-timeout` whose `value` is a placeholder, or else `NO_TIMEOUT`."""
 
 
 _STATIC_ENTRIES: Final = [TableEntry(name, value) for name, value in STATIC_TABLE]
@@ -161,18 +163,18 @@ class HpackDecoder:
         """
         self._separates_timeouts = separates_timeouts
         self.timeout_ns = NO_TIMEOUT
-        """The separated `grpc-timeout` of the block that was decoded last, or `NO_TIMEOUT` if there was none."""
+        """The real value of the `grpc-timeout` that a placeholder replaced in the last block, or `NO_TIMEOUT`."""
         self._fields_bytes_max = fields_bytes_max
         self._table_bytes_max = table_bytes_max
         """The largest dynamic table that the peer may ask for, according to this end's settings."""
         self._table = DynamicTable()
         self._cache: dict[bytes, tuple[HeaderList, int]] = {}
-        """The header list and the `timeout_ns` of recent blocks that did not change the dynamic table."""
+        """Maps recent encoded blocks that did not change the dynamic table to their (header list, `timeout_ns`)."""
         self._lists: list[_RecentList] = []
         self._secret: TableEntry | None = None
         """The last `authorization` header that the peer sent without using the dynamic table, or None."""
         self._secret_encoded = b""
-        """The bytes that encoded `_secret`. They mean the same whatever the dynamic table holds."""
+        """The encoded bytes of the `authorization` header in `_secret`. They do not depend on the dynamic table."""
         self.table_version = 0
         """A counter that grows whenever the dynamic table changes. A block that was decoded under another version may
         mean something else now.
@@ -357,8 +359,11 @@ def _have_same_headers(first: list[TableEntry], second: list[TableEntry]) -> boo
 
 
 def _decode_timeout(block: bytes, position: int) -> tuple[TableEntry, int]:
-    """Decodes the HPACK string at `position` as the value of `grpc-timeout`, and returns the header with the position
-    after it. A well-formed timeout is separated from the header, and a malformed one is not. Raises: `HpackError`.
+    """Decodes the HPACK string at `position` as the value of `grpc-timeout`. Returns the header and the position after
+    it.
+
+    A well-formed timeout goes into the header's `timeout_ns`, and `TIMEOUT_PLACEHOLDER` becomes its value. A malformed
+    one stays as it is. Raises: `HpackError`.
     """
     timeout_ns, length, end = NO_TIMEOUT, 0, position
     if position < len(block) and block[position] & 0x80:

@@ -91,7 +91,9 @@ that the byte completes, or None until they are needed.
 
 
 def _step(key: int) -> tuple[int, bytes]:
-    """Computes, stores and returns the element `key` of `_steps`. Raises: `HpackError` for EOS."""
+    """Walks the Huffman tree by one byte; `key` is `node << 8 | byte`. Returns (next node << 8, decoded symbols), and
+    caches that in `_steps`. Raises: `HpackError` for the end-of-string symbol.
+    """
     node, byte = key >> 8, key & 0xFF
     symbols = bytearray()
     for shift in range(7, -1, -1):

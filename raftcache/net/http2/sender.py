@@ -84,18 +84,19 @@ class Http2Sender:
         send WINDOW_UPDATEs in proportion to it.
         """
         self.taken: list[Http2Stream] = []
-        """The streams whose `chunks_taken` has grown since the owner last emptied this list."""
+        """The streams that have finished sending a chunk of `send_data` since the layer above last emptied this list.
+        """
         self._encoder = HpackEncoder()
         self._sendable: deque[Http2Stream] = deque()
         """The streams that have queued data and an open window, in round-robin order."""
         self._response_frames: dict[ResponseTemplate, tuple[bytes, bytes, bytes, bytes]] = {}
-        """The encoded header and trailer frames of each response template, split where the stream id belongs. They are
-        valid while the HPACK encoder's table does not change.
+        """Maps a response template to its encoded (header frame prefix, header block, trailer frame prefix, trailer
+        block). The stream id goes after each prefix. They are valid until the HPACK encoder's table changes.
         """
         self._response_frames_version = 0
         self._request_frames: dict[RequestTemplate, tuple[bytes, bytes]] = {}
-        """The encoded header frame of each request template, split where the stream id belongs. It is valid while the
-        HPACK encoder's table does not change.
+        """Maps a request template to its encoded (frame prefix, header block); the stream id goes between them. They
+        are valid until the HPACK encoder's table changes.
         """
         self._request_frames_version = 0
 

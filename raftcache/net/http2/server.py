@@ -103,7 +103,9 @@ class Http2ServerConnection(Http2Connection):
         """Does nothing: after the request is complete, the stream stays open for the response."""
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """Closes a stream whose response is complete, and resets it if its request is not (RFC 9113 §8.1)."""
+        """Closes a stream whose response is complete. If the request is still arriving, it also resets the stream (RFC
+        9113 §8.1).
+        """
         if self.streams.pop(stream.id, None) is not None and not stream.remote_ended:
             self._write_reset(stream.id, NO_ERROR)
 
