@@ -30,7 +30,7 @@ class NodeFacts:
     memory_free_bytes: int
     memory_reserve_bytes: int
     certificates_end_ms: int = 0
-    """When the node's first certificate expires, in milliseconds since 1970; 0 without TLS."""
+    """The earliest expiry of the node's certificates, in milliseconds since 1970; 0 without TLS."""
     certificate_notices: list[str] = field(default_factory=list)
     seccomp_problem: str = ""
     """Why the processes that run Lua scripts cannot be confined, or "" if they can or the node has no Redis port."""

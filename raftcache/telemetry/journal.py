@@ -27,7 +27,9 @@ UNMERGED_MAX = 16
 cluster shard by shard.
 """
 AGGREGATES_MAX = 32
-"""The most aggregates in one second. Beyond it, events of one name are aggregated whatever their reasons."""
+"""The most merged events that a journal starts in one second, one for each name and reason. Beyond it, events of one
+name are merged whatever their reasons.
+"""
 SHARDS_MAX = 2_048
 """The most shards that an aggregated event lists, which take up to 12 KiB."""
 FIELD_CHARACTERS_MAX = 500
@@ -43,7 +45,11 @@ JOURNALED_EVENTS = {
 
 
 class EventJournal:
-    """A bounded, thread-safe store of recent events from this node and others. `raftcache events` reads it."""
+    """A bounded, thread-safe store of recent events from this node and others. `raftcache events` reads it.
+
+    Beyond `UNMERGED_MAX` events of one name in a *round* (one second), those with the same reason are merged into an
+    *aggregate*: one event with a count.
+    """
 
     def __init__(
         self, node: int, name: str, wall_ms: Callable[[], int], *, run: str, bytes_max: int = BYTES_MAX

@@ -31,8 +31,8 @@ from raftcache.telemetry.names import EVENTS, EventLevel
 Fields = MutableMapping[str, object]
 
 REPEATS_MAX = 5
-"""The most lines that one event with the same shard, peer and reason gets in one window. That is enough to see that it
-repeats, and how fast.
+"""The most lines logged per `WINDOW_NS` for one event with the same shard, peer and reason. That is enough to see that
+it repeats, and how fast.
 """
 WINDOW_NS = 10_000_000_000
 """The window of the log's rate limit. At ten seconds, one repeating error writes 30 lines a minute, or about 10 MB a

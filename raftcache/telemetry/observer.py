@@ -72,6 +72,6 @@ class TelemetryObserver:
         self._metrics.read_index_seconds.observe(took_ns / NS_PER_SECOND)
 
     def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
-        """Records how long a write waited for the caches of clients: with `grace`, those of an earlier leader."""
+        """Records how long a write waited for a recall or, with `grace`, for an earlier leader's delegations to end."""
         histogram = self._metrics.cache_grace_seconds if grace else self._metrics.cache_recall_seconds
         histogram.observe(took_ns / NS_PER_SECOND)

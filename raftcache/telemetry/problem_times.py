@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 PROBLEMS_MAX = 8_192
-"""The most start times that are kept: several for each of a thousand shards. Beyond it the oldest is forgotten."""
+"""The most problems whose start time is kept: several for each of a thousand shards. Beyond it the oldest is forgotten.
+"""
 
 
 class ProblemEvents(NamedTuple):
@@ -47,11 +48,13 @@ PROBLEM_EVENTS = (
 
 
 class ProblemTimes:
-    """Derives from a node's events since when each current problem, such as a full disk, has lasted."""
+    """Derives the start time of each current problem, such as a full disk, from a node's events."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self.since_ms: dict[str, int] = {}
-        """The start of each current problem in milliseconds since 1970, keyed by `code` or `code/subject`."""
+        """Maps each current problem to its start, in milliseconds since 1970. A key is the problem's code, followed by
+        `/ID` if it concerns a peer or a shard.
+        """
         self._wall_ms = wall_ms
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:

@@ -122,4 +122,4 @@ class NodeSample:
     """The number of records of the audit log since the start, by their kind, such as `sign_in_failed`."""
     audit_lines_lost: int = 0
     certificate_expiries: Mapping[str, float] = field(default_factory=dict)
-    """When the first certificate of each port expires, in seconds since 1970."""
+    """Maps each port to the earliest expiry of its certificates, in seconds since 1970."""
