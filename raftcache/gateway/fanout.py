@@ -26,7 +26,9 @@ T = TypeVar("T")
 ShardOperations = list[tuple[ShardId, Operation]]
 """One round of a call: each operation with the shard that is to run it."""
 Rounds = Generator[ShardOperations, list[Reply], T]
-"""A call that yields rounds, is sent the successful replies of each in the same order, and returns its result."""
+"""A call on several shards, as a generator. It yields each round of operations, receives their successful replies in
+the same order, and returns the call's result.
+"""
 
 
 class FanoutPolicy(Protocol):
@@ -39,14 +41,18 @@ class FanoutPolicy(Protocol):
         """Calls `proceed`, now or later, after a round has succeeded."""
 
     def on_error(self, fanout: "Fanout", error: RaftCacheError, shard: int) -> None:
-        """Either fails the call, or has it `attempt` again. `shard` is the source of the error, or -1."""
+        """Handles a failed round: it either fails the call, or retries it with `fanout.attempt`. `shard` is the source
+        of the error, or -1.
+        """
 
     def on_result(self, result: object) -> None:
-        """Responds with what the generator has returned."""
+        """Responds to the client with the result of the call."""
 
 
 class Fanout:
-    """Drives one call: it submits the rounds of the generator that `begin` creates, and collects their replies."""
+    """Drives one call that asks several shards, such as a scan. `begin` creates the call's generator, which yields
+    *rounds*: lists of operations that are submitted together. Their replies are sent back into it.
+    """
 
     def __init__(
         self,
@@ -70,10 +76,10 @@ class Fanout:
         self._buffered_bytes = 0
         """The bytes of the keys and values in `_replies`, which count as in flight."""
         self._dropped = False
-        """Whether this round's pages were dropped for lack of memory, so that it will fail."""
+        """Whether the scan results of this round were dropped for lack of memory, so that it will fail."""
 
     def attempt(self) -> None:
-        """Submits the current round, or begins the call if it has no generator."""
+        """Submits the current round, or creates and starts the generator if there is none."""
         deadline_ns = self._policy.next_deadline_ns()
         if deadline_ns is None:
             self.reset()
@@ -121,7 +127,7 @@ class Fanout:
         self._policy.on_round_done(partial(self._advance, [arrived[each] for each in range(len(arrived))]))
 
     def _buffer_pages(self, replies: list[Reply]) -> None:
-        """Counts the memory of pages that must wait for those of other shards, or drops them beyond the node's limit."""
+        """Counts the memory of scan results that wait for other shards, or drops them beyond the node's limit."""
         in_flight, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
         size = sum([_page_bytes(each) for each in replies])
         # A call that is alone passes even above the limit, or it could never end.
@@ -182,8 +188,8 @@ def shards_of_namespace(gateway: Gateway, namespace: int) -> list[ShardId]:
 
 
 class OutdatedMap(Exception):
-    """Raised if a client's token names a part of a shard's slots, so that the node which issued it knew of a split that
-    this node's shard map lacks.
+    """Raised if a client's page token names only a part of a shard's slots. The node that issued the token knew of a
+    split that this node's shard map lacks.
     """
 
     def __init__(self, shard: ShardId) -> None:
@@ -220,7 +226,9 @@ def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
 
 
 def require_same_namespace(*, of_token: int, current: int) -> None:
-    """Raises `NamespaceNotFound` unless the numbers are equal. A token's slots and revisions fit only its own namespace."""
+    """Raises `NamespaceNotFound` unless a page token was issued for the namespace number `current`. Its slots and
+    revisions fit no other namespace.
+    """
     if of_token != current:
         raise NamespaceNotFound("the namespace was flushed or replaced meanwhile: start again without a token")
 
@@ -259,7 +267,7 @@ def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) ->
 
 
 def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds[bytes]:
-    """Like `draw_key`, but within `readable`. Each of its ranges that has keys is equally likely."""
+    """Returns a random key within `readable`, or empty bytes. Each range that has keys is equally likely."""
     for lo, hi in random.sample(readable.ranges, len(readable.ranges)):
         key = yield from draw_key(shards, PickKey(random.getrandbits(64), namespace, lo, hi), random)
         if key:

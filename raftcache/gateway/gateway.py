@@ -41,8 +41,7 @@ from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
 _NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
-"""The length to which a client's name for a namespace is cut before it is cached or repeated. Every valid name is
-shorter.
+"""The length to which a namespace name from a client is cut before it is cached or quoted. Every valid name is shorter.
 """
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
@@ -181,7 +180,10 @@ class Gateway:
             operation.set_requester(self.requester(peer, method))
 
     def requester(self, peer: Peer, method: str) -> Requester:
-        """Returns the user of `peer`, and whose leases it may use. Raises: `Unauthenticated`, `Unavailable`."""
+        """Returns the user of `peer`, with the scope of leases that this user may use.
+
+        Raises: `Unauthenticated`, `Unavailable`.
+        """
         permissions = self.authorizer.permissions(peer.login, method)
         if permissions.has(Privilege.ADMIN):
             return Requester(permissions.user_id, LeaseScope.ALL)

@@ -63,11 +63,13 @@ class CheckedLeaseRequest:
         self._gateway.node.submit([read], CallbackSink(self._on_read))
 
     def _on_read(self, reply: Reply) -> None:
-        """Waits for a password check first, if access control was switched on meanwhile."""
+        """Passes the read's reply to `_decide`, after a password check if access control was switched on meanwhile."""
         self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
 
     def _decide(self, reply: Reply) -> None:
-        """Checks the client's rights, and then submits the write, or delivers what the user may see or a refusal."""
+        """Checks the client's rights against the read's `reply`. A permitted write is then submitted, and a permitted
+        read gets the part that the user may see. Any other request is refused.
+        """
         operation, found = self._request.operation, reply.result
         assert isinstance(operation, LeaseOperation), type(operation)
         try:

@@ -83,7 +83,7 @@ class ServedConnection(Protocol):
         ...
 
     def evict(self) -> None:
-        """Frees the buffers and closes the connection, because clients hold too much memory and it holds most."""
+        """Frees the buffers and closes the connection, because it is the largest and clients hold too much memory."""
         ...
 
     def abort(self) -> None:
@@ -99,9 +99,10 @@ class OnCallEnded(Protocol):
 
 
 class ClientLimiter:
-    """Counts and limits the connections, calls in flight and buffered bytes of all clients of a node.
+    """Counts and limits the connections, calls in flight and buffered bytes of all clients of a node. A connection is
+    *anonymous* while its client still has to sign in.
 
-    The gRPC and Redis servers share one. It also holds their clock and their callbacks for metrics and logging.
+    The gRPC and Redis servers share one limiter. It also holds their clock and their callbacks for metrics and logging.
     """
 
     def __init__(
@@ -213,7 +214,9 @@ class ClientLimiter:
         self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8)
 
     def _evict_anonymous(self, excess: int) -> None:
-        """Frees `excess` bytes, each time by closing the largest anonymous connection of the host that holds most."""
+        """Frees `excess` bytes. It repeatedly finds the remote host whose anonymous connections hold the most, and
+        closes the largest of them.
+        """
         if excess <= 0:
             return
         ranked: list[tuple[int, ServedConnection]] = []
@@ -252,7 +255,9 @@ class ClientLimiter:
         return True
 
     def _close_oldest_anonymous(self) -> bool:
-        """Closes the oldest anonymous connection of the host that has most. Returns whether there was one."""
+        """Closes the oldest anonymous connection of the remote host with the most of them. Returns whether there was
+        one.
+        """
         if not self.anonymous:
             return False
         oldest = self.anonymous.oldest_of_largest_group()

@@ -114,7 +114,7 @@ class Routes(Protocol):
         ...
 
     def namespaces_epoch(self) -> int:
-        """Returns the epoch of the list in which `namespace` looks names up, for `Request.namespaces_epoch`."""
+        """Returns the epoch of this node's list of namespaces, for `Request.namespaces_epoch`."""
         ...
 
 
@@ -140,7 +140,7 @@ class MetadataRoutes:
         self._leader_node = leader_node
         self._this_node = this_node
         self._table: tuple[ClusterMetadata, dict[ShardId, NodeId | None], RoutingTable] | None = None
-        """The last routing table, after the metadata and the leaders from which it was built."""
+        """The cached routing table with the inputs that it was built from, as `(metadata, leaders, table)`."""
         self._named: NamespaceList | None = None
         """The list of namespaces from which `_names` was built."""
         self._names: dict[int, str] = {}

@@ -17,7 +17,7 @@ from raftcache.statemachine.operations.internal.restore import SavedKey
 
 
 class BackupService:
-    """The gRPC handlers in front of `BackupAdmin`."""
+    """The gRPC handlers that save and restore backups through `BackupAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, authorizer: Authorizer) -> None:
         self._admin = admin

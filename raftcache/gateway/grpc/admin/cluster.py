@@ -24,7 +24,7 @@ _ACTIONS = {
 
 
 class ClusterService:
-    """The gRPC handlers in front of `ClusterAdmin`."""
+    """The gRPC handlers that manage the cluster, its nodes and its shards through `ClusterAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, gateway: Gateway) -> None:
         self._admin = admin

@@ -18,7 +18,7 @@ _LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.W
 
 
 class DiagnosticsService:
-    """The gRPC handlers in front of `DiagnosticsAdmin`."""
+    """The gRPC handlers that list events, report load and examine nodes through `DiagnosticsAdmin`."""
 
     def __init__(self, admin: ClusterAdmin) -> None:
         self._admin = admin

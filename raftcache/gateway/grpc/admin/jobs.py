@@ -24,7 +24,7 @@ RELEASE_CHARACTERS_MAX = 64
 
 
 class JobService:
-    """The gRPC handlers in front of `JobAdmin`."""
+    """The gRPC handlers that submit, list and cancel jobs through `JobAdmin`."""
 
     def __init__(self, admin: ClusterAdmin) -> None:
         self._admin = admin
@@ -119,6 +119,6 @@ def job_id_of(submitted: SubmitResult) -> int:
 
 
 def job_message(job: Job) -> admin_pb2.Job:
-    """Converts a job and its origin into one protobuf message."""
+    """Converts a job, including the fields of `job.origin`, into one protobuf message."""
     internal = ("spec", "origin", "progressed_ms", "retries")
     return to_message(admin_pb2.Job, job, job.origin, omit=internal, note=redact_keys(job.note))

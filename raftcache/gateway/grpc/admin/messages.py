@@ -14,9 +14,10 @@ Record = TypeVar("Record")
 
 
 def to_message(kind: type[M], /, *records: object, omit: tuple[str, ...] = (), **given: object) -> M:
-    """Returns a message with the `given` fields. Each other field is the attribute of that name of one of `records`.
+    """Builds a protobuf message of type `kind`. A field that is not `given` is copied from the attribute of the same
+    name in one of `records`.
 
-    `omit` names the records' fields that are not copied. None leaves a field unset.
+    `omit` names the records' fields that are not copied. A value of None leaves a field unset.
     """
     message_type: type = kind
     for name, position in _fields_to_copy(message_type, tuple(map(type, records)), omit, tuple(given)):
@@ -25,8 +26,8 @@ def to_message(kind: type[M], /, *records: object, omit: tuple[str, ...] = (), *
 
 
 def from_message(kind: type[Record], message: Message, /, omit: tuple[str, ...] = (), **given: object) -> Record:
-    """Returns a record with the `given` fields. Each other field is that of `message`, or None if it is optional and
-    unset. `omit` names the message's fields that are not copied.
+    """Builds a dataclass or struct of type `kind`. A field that is not `given` is copied from `message`, and an unset
+    optional one becomes None. `omit` names the message's fields that are not copied.
     """
     for field in message.DESCRIPTOR.fields:
         if field.name not in given and field.name not in omit:

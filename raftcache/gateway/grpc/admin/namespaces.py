@@ -30,7 +30,7 @@ _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
 
 
 class NamespaceService:
-    """The gRPC handlers in front of `NamespaceAdmin`."""
+    """The gRPC handlers that create, change, drop and list namespaces through `NamespaceAdmin`."""
 
     def __init__(self, admin: ClusterAdmin, pinned_by_default: tuple[str, ...]) -> None:
         self._admin = admin
@@ -67,7 +67,9 @@ class NamespaceService:
         return admin_pb2.RenameNamespaceResponse(description=description)
 
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
-        """Gives the name and the settings of a namespace to another one. The first keeps its keys under a new name."""
+        """Gives the name and the settings of a namespace to its replacement. The replaced namespace keeps its keys
+        under a new name.
+        """
         versions = {request.name: request.if_version, request.replacement: request.if_replacement_version}
         description = await self._admin.namespaces.replace(
             request.name,

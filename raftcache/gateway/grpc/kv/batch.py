@@ -170,7 +170,9 @@ class BatchRunner:
         self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
-        """Like `_start_operations`, but first has the password checked if access control was switched on meanwhile."""
+        """Starts queued operations, after a password check if access control was switched on meanwhile. The finished
+        batches in `complete` go to `on_complete`.
+        """
         authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
         if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):
             self._deferred = True
@@ -182,7 +184,9 @@ class BatchRunner:
         self._start_operations([])
 
     def _start_operations(self, complete: list[Batch]) -> None:
-        """Starts queued operations while the time and memory budgets allow, and reports the batches in `complete`."""
+        """Starts queued operations while the time and memory budgets allow. Then it passes the finished batches in
+        `complete` to `on_complete`.
+        """
         gateway = self._gateway
         share_bytes = gateway.limits.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
         while self._queued and self._request_bytes <= share_bytes and not self._deferred:
@@ -197,7 +201,9 @@ class BatchRunner:
             self._on_complete(complete)
 
     def _submit_ready(self) -> None:
-        """Submits the operations that the sequencer releases. Those that have lost their permission fail later."""
+        """Submits the operations that no longer wait for earlier ones on their slot. Those that the client may no
+        longer run fail in a later event-loop iteration.
+        """
         gateway = self._gateway
         ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
         if self._refusals and not self._deferred:
@@ -293,7 +299,9 @@ class BatchRunner:
         self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
-        """Counts one more result of `batch`. The last one releases its bytes in flight, and adds it to `complete`."""
+        """Counts one more result of `batch`. After the last one, it releases the batch's bytes in flight, and appends
+        the batch to `complete`.
+        """
         batch.remaining -= 1
         if not batch.remaining:
             self._gateway.in_flight.bytes -= batch.value_bytes

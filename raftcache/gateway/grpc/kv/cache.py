@@ -45,7 +45,7 @@ class CacheService:
     """Opens a `CacheStream` for each call of `Cache`."""
 
     def __init__(self, gateway: Gateway, hub: Callable[[], ClientCacheHub]) -> None:
-        """`hub` raises `Unavailable` while the node belongs to no cluster."""
+        """`hub` returns the node's `ClientCacheHub`, or raises `Unavailable` while the node has no cluster."""
         self._gateway = gateway
         self._hub = hub
 
@@ -76,7 +76,7 @@ class CacheStream:
         return not self._is_full
 
     def receive(self, messages: list[bytes]) -> None:
-        """An invalid or unauthorized request ends the stream."""
+        """Handles the client's requests. An invalid or unauthorized one ends the stream."""
         try:
             for data in messages:
                 if self._is_finished:
@@ -136,8 +136,8 @@ class CacheStream:
         return readable
 
     def _on_rights_changed(self) -> None:
-        """Asks the client to drop all its copies if it may have lost the right to read any of them. The stream stays
-        open if it has copies, so that the client can confirm that, and no writer waits for it.
+        """Asks the client to drop all its copies if it may have lost the right to read any of them. A client with
+        copies keeps its stream, so that it can confirm the drop and writers need not wait.
         """
         client = self._client
         try:

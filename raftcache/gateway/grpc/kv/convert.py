@@ -105,7 +105,9 @@ class Converter:
         self.request = getattr(messages, f"{name}Request")
         self.response = getattr(messages, f"{name}Response")
         self.field = _BATCH_FIELDS.get(f"{name}Request", "")
-        """Its field in the messages `Operation` and `OperationResult`, or empty if it is not allowed in a batch."""
+        """The name of this operation's field in the messages `Operation` and `OperationResult`. It is empty if the
+        operation is not allowed in a batch.
+        """
         self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
         self.decode = decode
         """The function that builds the operation from its protobuf request. It may raise `InvalidRequest`."""
@@ -282,7 +284,7 @@ def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
 
 
 def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operation, result: Result) -> None:
-    """Leaves `entry` unset if the key is absent."""
+    """Writes the key's entry into the response, or leaves `entry` unset if the key is absent."""
     assert isinstance(result, GetResult), f"a Get has the result {result}"
     if result.entry is not None:
         fill_entry(message.entry, result.entry)

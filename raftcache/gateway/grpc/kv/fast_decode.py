@@ -58,7 +58,7 @@ def strip_namespace(data: bytes) -> tuple[bytes, str]:
 
 
 def fast_decode_get(data: bytes) -> bytes | None:
-    """Returns the key of a `GetRequest` that has no other field."""
+    """Returns the key of a serialised `GetRequest`, or None if it has any other field."""
     try:
         if data[0] == _KEY:
             size, at = _varint(data, 1)
@@ -70,7 +70,7 @@ def fast_decode_get(data: bytes) -> bytes | None:
 
 
 def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
-    """Returns `(key, value, ttl_ms, stamp)` of a simple `PutRequest`."""
+    """Returns `(key, value, ttl_ms, stamp)` of a serialised `PutRequest`, or None if it has any other field."""
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
         if key_at < 0:
@@ -88,7 +88,8 @@ def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None
 
 
 def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | None:
-    """Decodes a `BatchRequest` of at most `puts_max` simple puts with the same TTL, of which all or none are stamped.
+    """Decodes a `BatchRequest` of at most `puts_max` puts, or returns None. Besides key and value, the puts may have
+    only a common TTL, and a session stamp on all or none of them.
 
     Most batches hold puts of one size. The framing bytes around key and value then repeat, and are compared instead of
     decoded.

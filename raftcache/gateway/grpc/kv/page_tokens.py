@@ -23,17 +23,17 @@ class ScanToken(Packed, tag=1):
     count_only: bool
     namespace: U32
     start_keys: Annotated[list[tuple[SlotRange, Annotated[bytes, Meta(max_length=0xFFFF)]]], _PER_SHARD]
-    """The key at which each range of slots continues. Only a count has several."""
+    """Each range of slots, with the key at which its scan continues. Only a `count_only` scan has several."""
 
 
 class DeleteRangeToken(Packed, tag=2):
-    """What is left of a range delete."""
+    """The token with which a client continues a range delete. It says which shards and keys are left."""
 
     namespace: U32
     shards: Annotated[list[tuple[SlotRange, Unsigned[Revision]]], _PER_SHARD]
     """The slots of each unfinished shard, and its revision when the delete began."""
     start_key: Annotated[bytes, Meta(max_length=FOLDED_KEY_BYTES)]
-    """The key at which the first of them continues."""
+    """The key at which the delete continues in the first of `shards`."""
 
 
 SCAN_TOKEN: Final = Format("a token of Scan", ScanToken)

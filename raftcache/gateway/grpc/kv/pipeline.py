@@ -28,7 +28,10 @@ from raftcache.v1 import kv_pb2
 
 
 class PipelineStream:
-    """The `StreamHandler` of one `Pipeline` call. It runs the batches concurrently, and sends one response for each."""
+    """The `StreamHandler` of one `Pipeline` call. It runs the batches concurrently, and sends one response for each.
+
+    Its *window* limits the batches, operations and bytes in progress. It stops reading while the window is full.
+    """
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -106,7 +109,7 @@ class PipelineStream:
             self._maybe_finish()
 
     def half_close(self) -> None:
-        """The stream ends once all batches have their responses."""
+        """Ends the stream once all batches have their responses, because the client sends no more."""
         self._closing = True
         self._maybe_finish()
 
@@ -153,7 +156,9 @@ class PipelineStream:
             done.append(batch)
 
     def _deadline_of(self, timeout_ms: int, now_ns: int) -> int:
-        """Returns the earlier of the batch's and the stream's deadline, capped. Raises: `DeadlineExpired`."""
+        """Returns the deadline of a batch: the earlier of its `timeout_ms` and the stream's deadline, capped by
+        `deadline_max_ms`. Raises: `DeadlineExpired`.
+        """
         own_ns = now_ns + timeout_ms * NS_PER_MS if timeout_ms else NO_DEADLINE
         return self._gateway.effective_deadline(min(own_ns, self._deadline_ns), now_ns)
 

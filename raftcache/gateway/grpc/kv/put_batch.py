@@ -86,7 +86,7 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Returns whether the stamped puts at `positions` can go to `shard` as one request, under the first one's stamp. A
+    """Returns whether the puts at `positions` can go to `shard` as one request, under the first one's session stamp. A
     session of a split's parent does not qualify, because only the parent knows which of its writes took effect.
     """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
@@ -105,7 +105,9 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
 
 
 class PutBatch:
-    """A batch of simple puts in progress. The caller submits `requests()`, and passes each reply to `on_reply`."""
+    """A batch in progress that holds only puts, and is sent as one request per shard. The caller submits `requests()`,
+    and passes each reply to `on_reply`.
+    """
 
     def __init__(
         self,
@@ -209,7 +211,9 @@ class PutBatch:
         return again
 
     def _on_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
-        """Makes a final `failure` the result of the refused puts. Otherwise it returns requests that retry them."""
+        """Handles the puts at `positions` that `shard` has refused. It returns requests that retry them if `failure` is
+        None or `Unavailable`. Any other failure becomes their result.
+        """
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
         error = error_from_reason(failure.reason, failure.message, definite=True)
@@ -263,8 +267,10 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 
 
 def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
-    """Returns whether puts that have failed together must be retried one by one to learn their results. If they are
-    `stamped`, no retry applies twice, and only their client can take them to another shard.
+    """Returns whether puts that have failed together must be retried one by one to learn their results.
+
+    `stamped` means that they are in a session. Then no put is applied twice, and only the client can resend them to
+    another shard.
     """
     if stamped:
         return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))

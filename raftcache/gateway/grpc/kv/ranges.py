@@ -56,7 +56,10 @@ each replica verifies a record before it removes it.
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
-    """Runs one call of a range delete. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`."""
+    """Runs one `DeleteRange` call, which is one step of the delete. The response's token leads to the next step.
+
+    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`.
+    """
     request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.limits
     if not request.lo and not request.hi:
         raise InvalidRequest(
@@ -112,8 +115,8 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
 
 
 class RetryAfterSplit:
-    """The `FanoutPolicy` of a gRPC call: it begins again once this node's shard map shows the split that it has met.
-    Any other error goes to the client, which has retries of its own.
+    """The `FanoutPolicy` of gRPC calls. A call that meets a split begins again once this node's shard map shows the
+    split. Any other error goes to the client, which has retries of its own.
     """
 
     def __init__(self, gateway: Gateway, deadline_ns: int, respond: Callable[[bytes | ErrorStatus], None]) -> None:
@@ -147,7 +150,7 @@ class RetryAfterSplit:
 
 
 def _encode_step(deleted: int, shards: list[tuple[SlotRange, Revision]], start_key: bytes, *, namespace: int) -> bytes:
-    """Returns the response to one step of a range delete. It has a token if `shards` are left."""
+    """Returns the response to one step of a range delete, with a continuation token if `shards` are left."""
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
         response.next_token = DELETE_RANGE_TOKEN.encode(DeleteRangeToken(namespace, shards, start_key))

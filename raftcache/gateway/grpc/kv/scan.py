@@ -52,8 +52,8 @@ from raftcache.v1 import kv_pb2
 
 SHARE_ENTRIES_MIN = 16
 SHARE_BYTES_MIN = 64 << 10
-"""The least that a scan asks of one shard, as `SHARE_ENTRIES_MIN` is in entries. With less, the extra round trips would
-cost more than is saved.
+"""The fewest bytes that a scan asks of one shard; `SHARE_ENTRIES_MIN` is the fewest entries. With less, the extra round
+trips would cost more than is saved.
 """
 
 ENTRY_BYTES_MAX = 84
@@ -83,14 +83,15 @@ class PageScan:
         self._scope: SlotRange = _ALL_SLOTS
         """The slots whose keys a listing returns: those of the shard that the request names, or all."""
         self._slots: dict[ShardId, SlotRange] = {}
-        """The slots of each shard that is asked, in the order of the round."""
+        """Maps each scanned shard to its slots, in the order of the shards' replies."""
         self._next_parts: dict[ShardId, bytes] = {}
         """For each shard, the start of the next range of keys that the client may read, if there is one."""
 
     def rounds(self) -> Rounds[bytes]:
-        """Reads the page in one round, and returns the serialised response.
+        """Yields the scans of all shards at once, and returns the serialised response that their replies make.
 
-        Raises: `InvalidRequest`, `PermissionDenied`, `WrongShard`, `Unavailable` or `OutdatedMap`, all before the round.
+        Raises: `InvalidRequest`, `PermissionDenied`, `WrongShard`, `Unavailable` or `OutdatedMap`, all before it
+        yields.
         """
         replies = yield self._plan()
         return self._encode_page(replies)
@@ -117,7 +118,10 @@ class PageScan:
         return scans
 
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
-        """Returns the scan's first two readable ranges from `start_key` on. Raises: `PermissionDenied` if it has none."""
+        """Returns the scan's first two key ranges from `start_key` on that the client may read.
+
+        Raises: `PermissionDenied` if there are none.
+        """
         lo = max(self._request.lo, start_key[:PLAIN_KEY_BYTES_MAX])
         hi: bytes | None = self._request.hi or None
         readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, lo, hi)

@@ -60,8 +60,8 @@ class _SlotQueue:
     unordered_write: Request | None
     """The only write in flight, if it is not marked `ordered` and the node may thus retry it. Otherwise None."""
     round: int
-    """The number of `take_ready` calls made before `unordered_write` became ready. Once there was another, the node has
-    that write, and it can no longer be marked `ordered`.
+    """The number of `take_ready` calls made before `unordered_write` became ready. The next call hands that write to
+    the node, after which it can no longer be marked `ordered`.
     """
     waiting: deque[Request] = field(default_factory=deque)
     """The requests that wait for those in flight, in order of arrival."""
@@ -70,7 +70,11 @@ class _SlotQueue:
 
 
 class SlotSequencer:
-    """Holds back each request of a stream or batch while it could overtake an earlier one on its slot."""
+    """Holds back each request of a stream or batch while it could overtake an earlier one on its slot.
+
+    A request is *ready* once it may be submitted to the node. Concurrent writes are marked `ordered`, which forbids the
+    node to retry them.
+    """
 
     __slots__ = ("_queues", "_ready", "_round", "_slot_owners")
 
@@ -172,7 +176,7 @@ def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
 
 
 def _new_attempt(refused: Request) -> Request:
-    """Returns a refused write as a new request, which goes by its slot. The write must not belong to a session."""
+    """Returns a new request for a refused write, routed by its slot. The write must not belong to a session."""
     return Request(
         refused.token,
         refused.operation,

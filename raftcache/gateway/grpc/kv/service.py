@@ -221,7 +221,7 @@ class _UnaryHandler:
     def _fan_out(
         self, call: GrpcCall, begin: Callable[[], Rounds[bytes]], deadline_ns: int, consistency: Consistency
     ) -> None:
-        """Starts a call that asks whole shards."""
+        """Starts a call that queries several shards, such as a scan. `begin` creates the generator that runs it."""
         policy = RetryAfterSplit(self._gateway, deadline_ns, partial(self._respond, call))
         Fanout(self._gateway, begin, policy, consistency, self._gateway.traceparent(call.peer)).attempt()
 

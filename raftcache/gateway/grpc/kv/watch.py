@@ -57,7 +57,7 @@ class WatchService:
     """Opens a `WatchStream` for each call of `Watch`."""
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub]) -> None:
-        """`watches` raises `Unavailable` while the node belongs to no cluster."""
+        """`watches` returns the node's `WatchHub`, or raises `Unavailable` while the node has no cluster."""
         self._gateway = gateway
         self._watches = watches
 
@@ -87,7 +87,7 @@ class WatchStream:
         self._finish_when_sent: Callable[[], None] | None = None
         """The call that ends the stream, if it was asked to end while responses were still queued in `_deferred`."""
         self._full = False
-        """Whether the stream is paused: from `UNSENT_BYTES_MAX` unsent bytes until half of them have left."""
+        """Whether the stream is paused. It pauses at `UNSENT_BYTES_MAX` unsent bytes, and resumes at half of that."""
         self._half_closed = False
         self._finished = False
         self._refusal: RaftCacheError | None = None
@@ -104,7 +104,7 @@ class WatchStream:
         return not (self._full or self._finished or self._refusal is not None or self._subscription.is_waiting())
 
     def receive(self, messages: list[bytes]) -> None:
-        """An invalid request ends the stream."""
+        """Handles the client's requests. An invalid one ends the stream."""
         try:
             for data in messages:
                 if not (self._finished or self._finish_when_sent or self._refusal is not None):
@@ -113,13 +113,13 @@ class WatchStream:
             self._finish(error)
 
     def half_close(self) -> None:
-        """The stream ends when its last watcher does."""
+        """Notes that the client sends no more requests. The stream ends when its last watcher does."""
         self._half_closed = True
         if not self._watchers:
             self._finish(None)
 
     def sent(self, count: int) -> None:
-        """Resumes the watchers and reading if enough unsent bytes have left."""
+        """Counts `count` responses as sent. A paused stream resumes at half of `UNSENT_BYTES_MAX`."""
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
         if self._full and self._unsent_bytes <= UNSENT_BYTES_MAX // 2 and not (self._finished or self._deferred):
@@ -290,7 +290,7 @@ class _ResponseSink:
         self._stream.send_all(self._responses_for(events, position))
 
     def _responses_for(self, events: WatchEvents, position: str) -> Iterator[bytes]:
-        """Yields the serialised fragments that carry `events`. Only the last one has `position`."""
+        """Yields `events` as one or more serialised responses. Only the last has the `position` to resume from."""
         for number in itertools.count():
             if number == len(events.encoded):
                 _encode_fragment(events, self._previous)
@@ -329,7 +329,9 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
 
 
 def _encode_fragment(events: WatchEvents, previous: bool) -> None:
-    """Appends about `FRAGMENT_BYTES` of further events to `events.encoded`, with their old values if `previous`."""
+    """Serialises about `FRAGMENT_BYTES` of the events that are not encoded yet, and appends them to `events.encoded`.
+    With `previous`, the events include their old values.
+    """
     response, size = watch_pb2.WatchResponse(shard=events.shard), 0
     while size < FRAGMENT_BYTES and events.encoded_changes < len(events.changes):
         change = events.changes[events.encoded_changes]

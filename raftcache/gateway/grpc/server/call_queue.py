@@ -71,7 +71,9 @@ class CallQueue:
             self._sink.deliver([(call, error_status) for call in calls])
 
     def _take_chunk(self, service: int, calls: list[GrpcCall]) -> list[GrpcCall]:
-        """Removes the next chunk from `calls`, and returns those of its calls whose clients are still signed in."""
+        """Removes the oldest `calls`, up to `CHUNK_CALLS_MAX` or `CHUNK_BYTES_MAX`, and returns those whose clients are
+        signed in. The others wait for a password check.
+        """
         authorizer = self._gate.authorizer
         count = size = 0
         all_signed_in = True

@@ -352,7 +352,7 @@ class GrpcioServer:
         return handle
 
     async def _when_ready(self, requests: AsyncIterator[bytes], call: GrpcCall) -> AsyncIterator[bytes]:
-        """Yields the messages of a streaming call, each as soon as no check of the call's password is outstanding."""
+        """Yields the messages of a stream. Before each, it waits for any pending check of the client's password."""
         async for message in requests:
             if call.method not in self._handlers.open_methods:
                 await wait_for_password_check(self._gate.authorizer, call.peer.login)
@@ -411,7 +411,7 @@ class _GrpcioStreamSink:
             self._unsent.charge(self, -self._unsent.by_stream.get(self, 0))
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """An error status that was set earlier is kept."""
+        """Ends the stream after its queued messages. An earlier error status takes precedence over this one."""
         self.error_status = self.error_status or error_status
         self.outgoing.put_nowait(None)
 
@@ -446,7 +446,7 @@ class _MethodTable(grpc.GenericRpcHandler):
         self._handlers = handlers
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "_MethodHandler | None":
-        """Returns None for an unknown method, to which grpcio responds UNIMPLEMENTED."""
+        """Returns the method's handler, or None for an unknown method, to which grpcio responds UNIMPLEMENTED."""
         return self._handlers.get(handler_call_details.method)
 
 

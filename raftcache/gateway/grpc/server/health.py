@@ -115,7 +115,7 @@ class _HealthWatch:
         self.send_status()
 
     def send_status(self) -> None:
-        """Sends the current health status if it differs from the last one sent, and that one has left."""
+        """Sends the health status if it has changed, unless the previous one is still being sent."""
         if self._name is None or self._sending:
             return
         status = self._health.status(self._name)
@@ -127,7 +127,7 @@ class _HealthWatch:
             self._sink.send([_encode_status(number)])
 
     def half_close(self) -> None:
-        """The watch continues, unless the client has named no service."""
+        """Ends the stream only if the client has stopped sending before it named a service."""
         if self._name is None:
             self._sink.finish(_NOT_A_REQUEST)
 

@@ -154,7 +154,7 @@ class Http2Call:
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
     def release(self) -> None:
-        """Frees the call's buffered request bytes, and the reservation that it has or awaits."""
+        """Frees the call's buffered request bytes, and cancels any memory reservation for its large message."""
         if self.reader is not None:
             self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
@@ -297,7 +297,7 @@ class UnaryCall(Http2Call):
         self._report(error_status.code)
 
     def on_reset(self) -> None:
-        """Counts the call as CANCELLED in the metrics."""
+        """Ends the call after a reset of its stream, and counts it as CANCELLED in the metrics."""
         if not self.finished:
             self.end()
             self._report(grpc_wire.CANCELLED)
@@ -331,7 +331,7 @@ class UnaryCall(Http2Call):
 
 
 class AwaitedCall(UnaryCall):
-    """A call of an awaited method. It runs in its own task, which is cancelled if the call ends first."""
+    """A unary call whose handler is a coroutine. It runs in its own task, which is cancelled if the call ends first."""
 
     __slots__ = ("_task",)
 
@@ -402,7 +402,9 @@ class StreamCall(Http2Call):
                 self._handler.cancel()
 
     def _count(self, difference: int) -> None:
-        """Adds `difference` to the node's calls in flight, or to the connection's anonymous streams."""
+        """Adds `difference` to the node's count of calls in flight or, if the client was not signed in, to the
+        connection's count of anonymous streams.
+        """
         if self._signed_in:
             self.connection.server.clients.in_flight += difference
         else:
@@ -444,7 +446,7 @@ class StreamCall(Http2Call):
             self.connection.server.schedule_flush(self.connection)
 
     def _read_supervised(self, handler: StreamHandler) -> None:
-        """Runs `_read`, and ends the stream on a malformed message or a bug."""
+        """Passes the buffered messages to `handler`, and ends the stream on a malformed message or a bug."""
         try:
             self._read(handler)
         except WireError as malformed:
@@ -502,7 +504,7 @@ class StreamCall(Http2Call):
     # --- From the handler ---------------------------------------------------------------------------------------------
 
     def send(self, messages: list[bytes]) -> None:
-        """Ends the stream with an error instead if the connection holds too many unsent bytes."""
+        """Queues `messages`, or ends the stream with an error if the connection holds too many unsent bytes."""
         if self.finished:
             return
         connection = self.connection
@@ -532,7 +534,7 @@ class StreamCall(Http2Call):
         connection.server.schedule_flush(connection)
 
     def resume(self) -> None:
-        """Only schedules reading, because reading at once would re-enter the handler."""
+        """Schedules the stream to read again. Reading at once would re-enter the handler."""
         if not self.finished:
             self.connection.server.resume(self)
 

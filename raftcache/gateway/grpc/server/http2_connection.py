@@ -77,7 +77,9 @@ SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
 of the largest size."""
 ANONYMOUS_SLICE_BYTES: Final = 1 << 10
-"""The same for a connection that has not signed in. It is enough for the headers of a call that signs in."""
+"""The bytes that are parsed between two checks of the time budget, on a connection that has not signed in. They are
+enough for the headers of a call that signs in.
+"""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """The size of the transport's write buffer at which it signals back-pressure. It is a few milliseconds of a gigabit
 link.
@@ -110,7 +112,11 @@ _NOT_REDIS: Final = (
 
 
 class GrpcConnection(asyncio.Protocol):
-    """A `ServedConnection` that turns received bytes into gRPC calls, and writes their responses."""
+    """One client's HTTP/2 connection. It turns received bytes into gRPC calls, and writes their responses.
+
+    It is *anonymous* while its client still has to sign in. A request message larger than `STREAM_WINDOW` needs a
+    *reservation* of memory before the client may send all of it.
+    """
 
     def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
         self.server = server
@@ -168,7 +174,9 @@ class GrpcConnection(asyncio.Protocol):
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Registers with the listener. It aborts if that refuses, or if TLS has not negotiated HTTP/2."""
+        """Registers the connection with its listener. It aborts the connection if the listener refuses it, or if TLS
+        has not negotiated HTTP/2.
+        """
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         peer = transport.get_extra_info("peername")
@@ -241,7 +249,7 @@ class GrpcConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def pause_writing(self) -> None:
-        """Stops sending and reading. An anonymous connection is aborted."""
+        """Stops sending and reading, because the write buffer is full. An anonymous connection is aborted."""
         if self._anonymous:
             asyncio.get_running_loop().call_soon(self.abort)
         self._writable = False
@@ -320,7 +328,7 @@ class GrpcConnection(asyncio.Protocol):
                     assert_never(event)
 
     def _on_headers(self, event: HeadersReceived) -> None:
-        """Starts the call of a new stream, or parks it if its password must be checked first."""
+        """Starts the call of a new stream, or makes it wait if the client's password must be checked first."""
         headers, stream = event.headers, event.stream
         if stream.local_ended:
             return  # a later frame of the same read has reset it
@@ -453,7 +461,7 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(self._waiting_for_window.popleft(), missing)
 
     def _can_reserve(self, missing: int) -> bool:
-        """Returns whether `missing` more bytes may be reserved. A message that is alone always fits."""
+        """Returns whether `missing` more bytes may be reserved. Any size fits while nothing else is reserved."""
         return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
 
     def _reserve(self, call: Http2Call, missing: int) -> None:

@@ -70,7 +70,7 @@ class _ReflectionStream:
         return self._unsent < _UNSENT_RESPONSES_MAX
 
     def receive(self, messages: list[bytes]) -> None:
-        """A malformed request ends the stream with INVALID_ARGUMENT."""
+        """Responds to each request. A malformed one ends the stream with INVALID_ARGUMENT."""
         try:
             responses = [self._service.respond(message) for message in messages]
         except DecodeError:

@@ -76,7 +76,7 @@ class SignInGate:
         raise AssertionError(f"{login} has permissions, but is not signed in")
 
     def limit_status(self, login: Login, error: RaftCacheError) -> ErrorStatus:
-        """Returns the status for the limit `error`. It names the limit only if the client is signed in."""
+        """Returns the status for a call that a limit has refused. Only a signed-in client learns which limit."""
         if not self.authorizer.is_signed_in(login):
             error = type(error)("this node is at one of its limits: use another node, or retry later")
         return self._handlers.error_status(error)
@@ -105,7 +105,9 @@ class RightsSubscription:
         self._authorizer.unsubscribe(self._subscriber)
 
     def is_waiting(self) -> bool:
-        """Returns whether the client's rights are unknown until `on_change`, after a password check or a pause."""
+        """Returns whether the stream must wait for `on_change` to know its client's rights. That is so during a
+        password check, and while the authorizer holds requests after a pause of this node.
+        """
         if self._authorizer.check_hold():
             self._on_announced()
         return self._checking_password
