@@ -35,7 +35,9 @@ BOOT_IDS_MAX = 50_000
 """The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""
 
 DISOWNED_MAX = 1_000
-"""The most boot ids of copies that are remembered. A copy that stays in use may add one each time it restarts."""
+"""The most boot ids that a data directory remembers of its copies. A copy that stays in use may add one each time it
+restarts.
+"""
 
 DiskProgress = tuple[int, int, int]
 """How far a node's disk is known to be: its boot id, its durable WAL position, and its number of hard-state saves."""
@@ -54,7 +56,7 @@ class BootHistoryFile(msgspec.Struct, kw_only=True):
     ended: list[tuple[int, int, int]] = []
     """The boot id, final WAL position and final number of hard-state saves of each earlier run, oldest first."""
     realm: str = ""
-    """The realm in which the directory last ran, or empty for none."""
+    """The setting `node.realm` with which the directory last ran, or empty for none."""
     disowned: list[int] = []
     """The boot ids of copies of this directory, oldest first."""
 
@@ -123,7 +125,9 @@ class BootHistory:
         self._save()
 
     def has_reached(self, seen: DiskProgress) -> bool:
-        """Returns whether this directory has got as far as a peer has `seen` it. If not, it is a stale copy."""
+        """Returns whether this data directory has reached the boot id and disk position that a peer has `seen`. If not,
+        it is a stale copy.
+        """
         boot_id, log, votes = seen
         if boot_id == self.boot_id:
             return True

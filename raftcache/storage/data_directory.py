@@ -118,7 +118,11 @@ class AddressBookFile(msgspec.Struct):
 
 
 class DataDirectory:
-    """A node's open and exclusively locked data directory."""
+    """A node's open and exclusively locked data directory.
+
+    Its *identity* holds the node id, the cluster id and the *incarnation*, which is the number of starts. Its *address
+    book* holds what it last knew of the other nodes.
+    """
 
     def __init__(
         self, disk: Disk, path: str, lock: DiskFile, identity: DataDirectoryIdentity, boot_ids: BootHistory
@@ -249,11 +253,15 @@ class DataDirectory:
         return self._address_book().addresses
 
     def incarnations(self) -> dict[NodeId, int]:
-        """Returns the highest incarnation seen of each other node. One with a lower one runs on a restored copy."""
+        """Returns the highest incarnation seen of each other node. A node that reports a lower one runs on a restored
+        copy of its data directory.
+        """
         return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """Returns each other node's disk progress from the address book. One with less runs on a stale copy."""
+        """Returns each other node's disk progress from the address book. A node that reports less runs on a stale copy
+        of its data directory.
+        """
         return self._address_book().progress
 
     def open_peer_progress(self) -> PeerProgressFile:
@@ -331,8 +339,8 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 
 def _maybe_quarantine(disk: Disk, path: str) -> str:
-    """Makes the directory start over if it is a stale copy, has lost its identity, or was interrupted while starting
-    over. Returns the reason, or "" if nothing was moved.
+    """Moves the node's files to `quarantine/` if the data directory is a stale copy or has lost its identity. It also
+    finishes an interrupted move. Returns the reason, or "" if nothing was moved.
     """
     quarantine.sweep(disk, path)
     reason = ""
@@ -359,7 +367,9 @@ def _had_identity(disk: Disk, path: str) -> bool:
 
 
 def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DataDirectoryIdentity:
-    """Returns the stored identity with the next incarnation, or a new one for an unused directory. It saves nothing."""
+    """Returns the stored identity with its count of starts raised, or a new identity for an unused directory. It saves
+    nothing.
+    """
     if _had_identity(disk, path):
         identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)

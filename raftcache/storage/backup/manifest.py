@@ -136,8 +136,8 @@ class BackupManifest:
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
     def copied_before_rename(self) -> dict[int, list[str]]:
-        """Returns the shards that were copied before a namespace was renamed, each with the new names. A conversion
-        or restore fills a namespace before it renames it, so such a copy may lack its keys.
+        """Maps each shard that was copied before namespaces were renamed to their new names. A conversion or restore
+        fills a namespace before it renames it, so the shard's copy may lack that namespace's keys.
         """
         listed = self.namespaces
         found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}
@@ -173,7 +173,9 @@ class BackupManifest:
 
 
 def _renamed_since(head: BackupShardHeader, listed: list[Namespace]) -> list[str]:
-    """Returns the names of the namespaces in `listed` that may have keys in a shard, and were renamed after its copy."""
+    """Returns the names of the `listed` namespaces that were renamed after the shard of `head` was copied, and that may
+    have keys in it.
+    """
     names = {each.number: each.name for each in listed}
     # Backups of release 0.4 have no `renamed_epoch`. In them, a rename shows as a number with two names.
     pairs = [(each.name, names.get(each.number, each.name)) for each in head.namespaces]

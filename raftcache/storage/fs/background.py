@@ -27,7 +27,9 @@ class TaskCancelled(Exception):
 
 
 class BackgroundTask:
-    """The handle by which the event loop cancels background work, and by which the work notices that."""
+    """The handle by which the event loop cancels background work, and by which the work notices that. The work returns
+    a *continuation*: a callback that then runs on the event loop.
+    """
 
     def __init__(self) -> None:
         self._cancelled = threading.Event()
@@ -124,7 +126,7 @@ class BackgroundTasks:
         """Each running task, with the callback that `cancel_all` posts in place of its continuation."""
 
     def start(self, name: str, work: TaskFunction, cancelled: Continuation) -> BackgroundTask:
-        """Starts `work`. If `cancel_all` comes first, `cancelled` runs in place of its continuation."""
+        """Starts `work`. If `cancel_all` stops it, `cancelled` runs instead of the callback that `work` returns."""
 
         def tracked(task: BackgroundTask) -> Continuation:
             continuation = work(task)

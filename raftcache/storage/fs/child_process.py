@@ -17,9 +17,11 @@ from contextlib import suppress
 from typing import IO
 
 CHANNEL_VARIABLE = "_RAFTCACHE_CHANNEL"
-"""The environment variable that tells the child the file descriptor of its channel."""
+"""The environment variable that tells the child the file descriptor of its pipe to the parent."""
 CHANNEL_BYTES = 1 << 20
-"""The channel's capacity, which is how far the child works ahead. It is the most that Linux allows by default."""
+"""The capacity of the pipe to the parent, which is how far the child works ahead. It is the most that Linux allows by
+default.
+"""
 NICE = 10
 """How far the child's priority is below the node's. Clients come first, but a busy host does not starve the child."""
 ERROR_BYTES_MAX = 500
@@ -27,7 +29,7 @@ ERROR_BYTES_MAX = 500
 
 
 class ChildProcess:
-    """The parent's handle on a child process."""
+    """The parent's handle on a child process, which sends its results through a pipe, the *channel*."""
 
     def __init__(self, module: str, *arguments: str, stdin: IO[bytes] | int = subprocess.DEVNULL) -> None:
         """Starts `module`, which must call `open_channel`. Raises: `OSError`."""
@@ -84,7 +86,9 @@ class ChildProcess:
 
 
 def open_channel() -> IO[bytes]:
-    """Returns the channel to the parent, in the child. From now on the child exits as soon as its parent does."""
+    """Returns the pipe on which this child process sends its results. From now on the child exits as soon as its parent
+    does.
+    """
     descriptor = int(os.environ[CHANNEL_VARIABLE])
 
     def exit_with_parent() -> None:

@@ -154,7 +154,7 @@ class OsFile:
         return b"".join(parts)
 
     def pread_uncached(self, length: int, offset: int) -> bytes:
-        """Uses O_DIRECT. On a file system without that, it reads the page cache."""
+        """Reads with O_DIRECT, or from the page cache if the file system does not support that."""
         flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
@@ -202,7 +202,7 @@ class OsDisk:
     __slots__ = ()
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
-        """A new file is accessible only to its owner."""
+        """Opens a file. A newly created one is accessible only to its owner."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         # 0o600: the log holds the users' data.
         return OsFile(path, os.open(path, flags, 0o600))
@@ -214,7 +214,7 @@ class OsDisk:
         os.unlink(path)
 
     def mkdir(self, path: str) -> None:
-        """The directory is accessible only to its owner."""
+        """Creates a directory that is accessible only to its owner."""
         os.mkdir(path, 0o700)
 
     def rmdir(self, path: str) -> None:
@@ -231,7 +231,7 @@ class OsDisk:
             os.close(descriptor)
 
     def exists(self, path: str) -> bool:
-        """Even a broken symbolic link exists."""
+        """Returns whether `path` exists, even as a broken symbolic link."""
         return os.path.lexists(path)
 
     def free_bytes(self, path: str) -> int:

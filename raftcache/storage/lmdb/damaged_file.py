@@ -128,7 +128,7 @@ class DamagedFile:
                 yield from filter(None, records)
 
     def roots_with(self, key: bytes) -> Iterator[tuple[TreeRoot, bytes]]:
-        """Yields each page from which a lookup finds an intact record under `key`, as a root, with that record."""
+        """Tries each page as the root of a tree, and yields `(root, record)` if `key` has an intact record there."""
         for number in range(self._page_count):
             if found := self.look_up(number, key):
                 yield TreeRoot(number, found[0]), found[1]
@@ -203,7 +203,9 @@ class DamagedFile:
         return (key, value) if len(value) == size and is_sealed(key, value) else None
 
     def _pages_in_place(self, page_bytes: int) -> int:
-        """Returns how many of the file's first pages begin with their own number if each has `page_bytes`."""
+        """Scores `page_bytes` as a guess of the page size: returns how many of the file's first pages would then begin
+        with their own page number.
+        """
         return sum(self._read(at * page_bytes, 8) == struct.pack("=Q", at) for at in range(1, PAGES_PROBED))
 
     def _page(self, number: int) -> bytes:
@@ -219,7 +221,7 @@ class DamagedFile:
 
 
 def _offsets(number: int, page: bytes, kind: int) -> tuple[int, ...]:
-    """Returns the offsets of the nodes in `page`, or none unless its header says that it is page `number` of `kind`."""
+    """Returns the offsets of the B+tree nodes in `page`, or nothing if its header has another `number` or `kind`."""
     found, _, flags, lower, upper = PAGE_HEADER.unpack_from(page)
     if (found, flags) != (number, kind) or not HEADER_BYTES <= lower <= upper <= len(page):
         return ()

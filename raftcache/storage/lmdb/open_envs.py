@@ -29,7 +29,9 @@ class Suspendable(Protocol):
 
 
 class OpenEnvironments:
-    """Tracks a node's open LMDB environments, and closes idle ones to limit the use of file descriptors."""
+    """Tracks a node's open LMDB environments. To save file descriptors it *suspends* idle ones, which closes their
+    files until their next use.
+    """
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
         """Only environments that are being copied, or wait for a checkpoint, may exceed `open_max`. `on_many` is called

@@ -12,9 +12,9 @@ from raftcache.storage.lmdb.pages import CommitReader
 
 
 def main(offset: int) -> None:
-    """Writes the backup stream of the LMDB file on standard input to the channel, without its first `offset` bytes.
+    """Sends the parent the backup stream of the LMDB file on standard input, without its first `offset` bytes.
 
-    It blocks while the channel is full, so the reader sets the pace.
+    It blocks while the pipe is full, so the reader sets the pace.
     """
     try:
         with open_channel() as channel:

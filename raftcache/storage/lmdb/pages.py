@@ -392,5 +392,5 @@ def _u64(page: bytes, at: int) -> int:
 
 
 def _node(page: bytes, offset: int) -> tuple[int, int, int]:
-    """Returns the value size, the flags and the key size of the node at `offset`."""
+    """Returns the value size, the flags and the key size of the B+tree node at `offset` of `page`."""
     return _u32(page, offset), _u16(page, offset + 4), _u16(page, offset + 6)

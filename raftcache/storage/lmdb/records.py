@@ -54,7 +54,7 @@ reopened when its map is half full, which leaves the other half for the pages th
 """
 
 MAP_BYTES_FLOOR = 256 << 20
-"""A lack of address space makes no memory map smaller than this, which holds the writes between two checkpoints."""
+"""The smallest memory map, even if address space is short. It holds the writes between two checkpoints."""
 
 PIPE_BYTES = 1 << 20
 """LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
@@ -104,7 +104,10 @@ class _Suspended:
 
 
 class LmdbRecords:
-    """One replica's `Records` in an LMDB environment. Only the thread that opened it may use it."""
+    """One replica's `Records` in an LMDB environment. Only the thread that opened it may use it.
+
+    An idle environment may be *suspended*: its files are closed until its next use.
+    """
 
     def __init__(self, directory: Path, config: LmdbConfig) -> None:
         """Opens or creates the environment in `directory`, and begins its write transaction. Raises: `StateLost`."""
@@ -214,7 +217,7 @@ class LmdbRecords:
         self._environment.close()
 
     def _is_being_read(self) -> bool:
-        """Returns whether anybody besides the owner of the checkpoint retains a commit, for example to copy it."""
+        """Returns whether a commit is retained for anything but the checkpoint, for example to copy it."""
         return sum([retained.holders for retained in self._retained_commits]) > 1
 
     def _last_commit(self) -> int:
@@ -387,7 +390,9 @@ class LmdbRetainedCommit:
         self._owner = owner
 
     def attach(self, environment: lmdb.Environment) -> None:
-        """Begins the read transaction, also after each reopening. This commit must be the last in `environment`."""
+        """Begins the read transaction that retains this commit, which must be the last one in `environment`. Call it
+        again whenever the environment is reopened.
+        """
         self._environment = environment
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 

@@ -89,7 +89,9 @@ class LmdbEngine:
         return records.used_bytes() - records.live_bytes()
 
     def is_fragmented(self) -> bool:
-        """Returns whether the file has far more unused pages than checkpoints retain."""
+        """Returns whether the file's unused pages exceed twice its records by `waste_bytes_min`, which is far more than
+        checkpoints retain.
+        """
         return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
     def wants_to_close(self) -> bool:
@@ -118,7 +120,10 @@ class SubprocessVerifier:
         return meta.used_bytes + meta.page_count * 64 <= QUICK_BYTES_MAX
 
     def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
-        """Cancelling `task` kills the child process. A check that could not run raises `Unavailable`."""
+        """Verifies the commit `root` of the file at `path`. Cancelling `task` kills the child process.
+
+        Raises: `Corruption`; `Unavailable` if the check could not run.
+        """
         try:
             with closing(CommitReader(path, root)) as reader:
                 root = reader.meta.root

@@ -49,8 +49,8 @@ class IncomingSnapshotFile:
         complete: CompleteSnapshot,
         discard: Continuation,
     ) -> None:
-        """`meta`, `size` and `digest` are as announced, and `format` is the one that the snapshot must have. In the
-        end, either `complete` or `discard` is called.
+        """`meta`, `size` and `digest` are what the sender has announced. `format` is the file format that the snapshot
+        must have. The transfer ends with a call of either `complete` or `discard`.
         """
         self._draft = draft
         self._meta = meta

@@ -132,19 +132,19 @@ class ManifestWriter:
         return CheckpointManifest(generation, self.sequence, checkpoint, refused)
 
     def publish(self, manifest: CheckpointManifest, *, sync_database: bool) -> None:
-        """Durably writes both copies of `manifest`, with `sync_database` after syncing the file that it names."""
+        """Durably writes both copies of `manifest`. With `sync_database`, it first syncs the database file."""
         with self._syncing():
             if sync_database:
                 self._sync_file(manifest.data_path(self._directory))
             write_manifest(self._disk, self._directory, manifest)
 
     def erase(self) -> None:
-        """Durably empties both copies, which needs no disk space."""
+        """Durably empties both copies of the manifest, which needs no disk space."""
         with self._syncing():
             erase_manifest(self._disk, self._directory)
 
     def repair(self, manifest: CheckpointManifest) -> list[str]:
-        """Rewrites the copies that differ from `manifest`, and returns their paths."""
+        """Rewrites each of the two manifest files that differs from `manifest`, and returns their paths."""
         with self._syncing():
             # The copies may differ from `manifest` without damage once a newer one has been begun.
             return repair_manifest(self._disk, self._directory, manifest) if manifest.sequence == self.sequence else []

@@ -62,8 +62,10 @@ OnDamage = Callable[[str, str], None]
 
 
 class StateStore:
-    """Verifies and opens one replica's database, takes checkpoints, and installs snapshots. A directory has one
-    instance.
+    """Verifies and opens one replica's database, takes checkpoints, and installs snapshots.
+
+    A directory must have only one store. Its databases are numbered by *generation*, which rises whenever a snapshot
+    replaces the database.
     """
 
     def __init__(
@@ -404,8 +406,8 @@ class StateStore:
         """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
-        closed, the next `open` acts on the outcome. If it is open, the check retains nothing more, and so has no result
-        if a newer checkpoint is taken meanwhile.
+        closed, the next `open` acts on the outcome. The check does not retain the checkpoint, so it ends with
+        `Unavailable` if a newer one is taken meanwhile.
         """
         manifest, retained = self._require_manifest(), self._retained
 

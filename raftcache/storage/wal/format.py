@@ -397,33 +397,33 @@ class WalBatchBuilder:
         return self.size - data_bytes
 
     def snapshot(self, replica: ReplicaId, meta: SnapshotMeta) -> None:
-        """Adds a `SnapshotRecord`."""
+        """Adds a record that restarts the replica's log after the snapshot `meta`."""
         configuration = encode_configuration(meta.configuration)
         self._add(_SNAPSHOT_HEADER.pack(_SNAPSHOT, replica, meta.index, meta.term, len(configuration)))
         self._add(configuration)
 
     def compact(self, replica: ReplicaId, index: Index, term: Term) -> None:
-        """Adds a `CompactRecord`."""
+        """Adds a record that drops the replica's entries up to and including `index`."""
         self._add(_COMPACT_RECORD.pack(_COMPACT, replica, index, term))
 
     def create(self, replica: ReplicaId, shard: ShardId) -> None:
-        """Adds a `CreateRecord`."""
+        """Adds a record that creates the empty log of a new replica."""
         self._add(_CREATE_RECORD.pack(_CREATE, replica, shard))
 
     def remove(self, replica: ReplicaId) -> None:
-        """Adds a `RemoveRecord`."""
+        """Adds a record that removes the replica's log for good."""
         self._add(_REMOVE_RECORD.pack(_REMOVE, replica))
 
     def release(self, first_segment: int) -> None:
-        """Adds a `ReleaseRecord`."""
+        """Adds a record that lets the segments below `first_segment` be deleted."""
         self._add(_RELEASE_RECORD.pack(_RELEASE, first_segment))
 
     def ends(self, encoded: Collection[bytes]) -> None:
-        """Adds a `LogEndsRecord`. Each item of `encoded` comes from `encode_end`."""
+        """Adds a record with the last term and index of every log. Each item of `encoded` comes from `encode_end`."""
         self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
     def opening(self, opening: OpeningRecord) -> None:
-        """Adds an `OpeningRecord`."""
+        """Adds the first record of a segment, which describes all logs."""
         logs, removed = opening.logs, opening.removed
         self._add(_OPENING_HEADER.pack(_OPENING, opening.previous_end, opening.first_segment, len(logs), len(removed)))
         for log in logs:

@@ -71,7 +71,7 @@ class LogSummary:
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     """For each log that has lost entries to damage, the last entry that it may have had."""
     closed: bool = False
-    """Whether the WAL was not being written at this save, so that nothing beyond the watermark was acknowledged."""
+    """Whether the WAL was not being written at this save, so nothing beyond its synced position was acknowledged."""
 
 
 @dataclass(slots=True)
@@ -83,7 +83,7 @@ class HardStateTable:
     watermark: WalPosition
     states: dict[ReplicaId, HardState]
     summary: LogSummary | None = None
-    """It is None only if nothing was read from the files: in a new table, or if both copies are damaged."""
+    """The summary of all logs. It is None only in a new table, or if both files are damaged."""
 
 
 class HardStateFiles:
@@ -310,7 +310,9 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
 
 
 def _padded(data: bytes, existing: list[DiskFile]) -> bytes:
-    """Pads a new copy so that later saves succeed on a full disk. It keeps the space reserved in `existing` copies."""
+    """Pads the content of a new hard-state file, so that later saves succeed on a full disk. It reserves at least as
+    much space as the `existing` files.
+    """
     return data.ljust(max([RESERVE_BYTES, *(file.size() for file in existing)]), b"\0")
 
 

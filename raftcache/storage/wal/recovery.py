@@ -274,7 +274,9 @@ def _require_torn_tail(
     directory: str,
     recovered: RecoveredWal,
 ) -> None:
-    """Raises `Corruption` unless the break at `stop` is the true end of the WAL or a torn tail."""
+    """Raises `Corruption` unless `stop`, where the replay has stopped, is the end of the WAL or a write that a crash
+    has interrupted. `watermark` is the highest position that is known to be synced.
+    """
     if stop < watermark:
         if not scanned:
             raise Corruption(
@@ -326,7 +328,7 @@ class _Replay:
         self._path = ""
 
     def run(self, scanned: dict[int, ScannedSegment], first: int) -> WalPosition:
-        """Applies all batches from the start of the segment `first` on, and returns the position of the break."""
+        """Applies the batches from segment `first` on, and returns the position at which no valid one follows."""
         recovered = self._recovered
         claims: dict[WalPosition, int] = {}
         for number, found in scanned.items():
@@ -412,7 +414,7 @@ class _Replay:
         )
 
     def _open(self, opening: OpeningRecord) -> None:
-        """Creates the logs from the first replayed opening record, and asserts that they match each later one."""
+        """Handles a segment's opening record. The first one creates the logs, and each later one must match them."""
         recovered = self._recovered
         if len(recovered.segments) > 1:
             # Not where we began: the opening repeats what was just replayed, which is a check of both.

@@ -573,8 +573,8 @@ def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
 
 
 def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[LogEntry]:
-    """Reads the first entries of `span` from any of the logs or remnants in `pieces`, up to `bytes_max` but at least
-    one. Returns none if no piece can read the first entry.
+    """Reads the first entries of `span` from one of the partial logs in `pieces`: up to `bytes_max`, but at least one
+    entry. The result is empty if no piece can read the first entry.
     """
     for log in pieces:
         if span.first > log.start_index and log.term(span.first) == span.term:
@@ -585,5 +585,5 @@ def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[
 
 
 def _run_index(run: tuple[Index, int]) -> Index:
-    """Returns the first index of a run, as the key for bisecting."""
+    """Returns the index of a `(first index, segment)` pair, as the key for bisecting."""
     return run[0]

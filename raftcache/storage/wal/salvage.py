@@ -137,7 +137,11 @@ class _EntryTree:
 
 
 class _Salvage:
-    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them."""
+    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them.
+
+    A log with a gap also gets a *floor*, the term and index that it may have reached, and *remnants*, its other intact
+    entries. A *torn tail* is an unacknowledged write that a crash has interrupted.
+    """
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
@@ -235,7 +239,9 @@ class _Salvage:
         return True
 
     def _suspect(self, upto: WalPosition) -> None:
-        """Keeps the segments from the last valid batch to `upto`, even released ones: they may hold lost entries."""
+        """Protects the segments from the last valid batch to `upto` from deletion, even if the WAL has released them,
+        because they may hold lost entries.
+        """
         first, last = sorted((unpack_position(self._recovered.end)[0], unpack_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
@@ -257,13 +263,15 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Adopts the log ends of the `LogSummary`, at the first call only. Make it at the position that they describe."""
+        """Adopts the log ends that the hard-state files record. Call it when reading reaches the WAL position at which
+        they were saved. Later calls do nothing.
+        """
         if self._summary_due:
             self._summary_due = False
             self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
-        """Adopts `ends` as the certain ends of all logs."""
+        """Adopts `ends` as the reliable last term and index of every replica's log."""
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)

@@ -90,7 +90,11 @@ class WalStats:
 
 
 class SegmentedLog:
-    """Appends and syncs batches, and manages the segments' disk space. Only its owner, the `Wal`, may append."""
+    """Appends and syncs batches, and manages the segments' disk space. Only its owner, the `Wal`, may append.
+
+    A *spare* is an empty segment file that is allocated ahead of time. A *suspect* is a segment that may hold entries
+    lost to damage.
+    """
 
     def __init__(
         self,
@@ -116,10 +120,7 @@ class SegmentedLog:
         """The open segments by number, oldest first. The replicas' logs look their segments up in this same dict."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
-        """The numbers of the segments that may hold entries lost to damage.
-
-        They are never truncated, and only `delete_suspects` deletes them.
-        """
+        """The numbers of the suspects. They are never truncated, and only `delete_suspects` deletes them."""
         self._kept: list[Segment] = []
         """The closed suspect segments that are no longer part of the log, but are still on disk."""
         self.current: Segment | None = None
@@ -245,7 +246,9 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Moves on to the spare, if there is one, to get past segment `number`. Returns whether the log is past it."""
+        """Switches to a spare, if there is one, unless the log is already past the segment `number`. Returns whether
+        the log now writes to a later segment.
+        """
         if self.end >> OFFSET_BITS <= number and self.spares:
             self._switch_segment()
         return self.end >> OFFSET_BITS > number

@@ -76,7 +76,7 @@ One flipped bit loses a whole batch, so with large batches two damaged nodes wou
 """
 
 ENDS_SPACING = 2
-"""A `LogEndsRecord` is written after this many times its own size of other records.
+"""A `LogEndsRecord` is due when the records since the last one take this many times its size.
 
 That is every second small batch with five replicas, and every batch under load. Only damage after the last such record
 leaves the ends of the logs in doubt.
@@ -124,7 +124,11 @@ class _PendingBatch:
 
 
 class Wal:
-    """Stores the Raft logs, terms and votes of all replicas of a node."""
+    """Stores the Raft logs, terms and votes of all replicas of a node. The logs share files called *segments*.
+
+    A log that damage has shortened has a *floor*: the term and index that it may have reached before. Its *remnants*
+    are the runs of intact entries behind the damage.
+    """
 
     def __init__(
         self,
@@ -144,7 +148,7 @@ class Wal:
         self._disk = disk
         self._directory = directory
         self._commit_hints: CommitHints = {}
-        """The commit hints as they were last saved."""
+        """The last known committed index and term of each replica, as they were last saved."""
         self._config = config
         self._hard_state = hard_state
         self._logs = recovered.logs
@@ -420,9 +424,7 @@ class Wal:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def floor(self, replica: ReplicaId) -> LogEnd | None:
-        """Returns the term and index up to which the replica's log may have reached before damage shortened it, or None
-        if it is intact.
-        """
+        """Returns the replica's floor, or None if its log is intact."""
         return self._floors.get(replica)
 
     def set_floor(self, replica: ReplicaId, floor: LogEnd | None) -> None:
@@ -471,7 +473,7 @@ class Wal:
         self.sync()
 
     def segment_checks(self) -> list[SegmentCheck]:
-        """Returns a new scrub pass for each segment that is not known to be damaged."""
+        """Returns a new checksum verification for each segment that is not known to be damaged."""
         return [
             SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
             for segment in tuple(self._tail.segments.values())
@@ -581,7 +583,7 @@ class Wal:
                 self._move_out_of(self._oldest_needed())
 
     def _release_segments_before(self, needed: int) -> None:
-        """Durably releases the segments below `needed`, and then deletes them. Raises: `StorageFull`."""
+        """Durably records that the segments below `needed` are obsolete, and deletes them. Raises: `StorageFull`."""
         builder = WalBatchBuilder()
         builder.release(needed)
         self._tail.append(builder, reserve=0)
@@ -633,8 +635,8 @@ class Wal:
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """Cuts `log` at its damage, and returns the remnant. All segments become suspects, because the lost entries may
-        lie in several of them.
+        """Truncates `log` before its first unreadable entry, and returns the remnant. All segments are protected from
+        deletion, because the lost entries may lie in several of them.
         """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
@@ -650,7 +652,7 @@ class Wal:
             self._hard_state.touch()
 
     def _maybe_add_log_ends(self, builder: WalBatchBuilder) -> None:
-        """Adds a `LogEndsRecord` to the batch if one is due by `ENDS_SPACING`."""
+        """Adds a record with the last term and index of every log to the batch, if `ENDS_SPACING` makes one due."""
         self._bytes_since_ends += builder.size
         if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
             builder.ends(self._ends.values())
