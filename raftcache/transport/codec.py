@@ -23,7 +23,9 @@ Payload = bytes | memoryview
 """The bytes of a frame to decode. Nothing that is decoded refers to them."""
 
 COPIED_BYTES_MAX: Final = 32 << 10
-"""The most entry data that is copied into an encoded AppendEntries. Up to here, that is faster than to refer to it."""
+"""The most entry data that is copied into an encoded AppendEntries. Up to this size, copying is faster than keeping
+separate buffers.
+"""
 
 _VERSION: Final = bytes([SECTION.version])
 _LENGTH: Final = struct.Struct(">BI")
@@ -36,17 +38,17 @@ _encode: Final = msgpack.Encoder().encode
 
 
 def encode_head(count: int) -> bytes:
-    """Returns the start of a section of `count` messages."""
+    """Returns the bytes that precede `count` messages in the payload of a RAFT frame."""
     return _VERSION + _LENGTH.pack(_ARRAY, count)
 
 
 def encode_message(shard: ShardId, message: Message) -> bytes:
-    """Returns a message as an item of a section."""
+    """Encodes a Raft message and its shard for the payload of a RAFT frame."""
     return _encode((shard, message))
 
 
 def encode_append(shard: ShardId, message: AppendEntries) -> list[bytes]:
-    """Returns the buffers that make `message` an item of a section, without a copy of large entries."""
+    """Encodes an AppendEntries and its shard for a RAFT frame, as several buffers to avoid copying large entries."""
     assert _is_consecutive(message), f"shard {shard}: the append after {message.previous_index} has a gap"
     entries = message.entries
     if data_bytes_of(entries) <= COPIED_BYTES_MAX:
@@ -61,7 +63,7 @@ def encode_append(shard: ShardId, message: AppendEntries) -> list[bytes]:
 
 
 def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
-    """Returns the messages of a section, each with its shard.
+    """Returns the messages in the payload of a RAFT frame, each with its shard.
 
     Raises: `ProtocolError` if the payload is malformed; `UnsupportedVersion` if a newer release wrote it.
     """

@@ -176,7 +176,7 @@ class PeerConnection(asyncio.Protocol):
         self.parser.payload_bytes_max = payload_bytes_max
 
     def write_frame(self, frame_type: FrameType, payload: bytes) -> None:
-        """Writes one frame past the outbox. It is only for the handshake and for the last frame before closing."""
+        """Writes one frame, bypassing the outbox. It is only for the handshake and the last frame before closing."""
         if self._transport is not None and not self.ended:
             self._write(encode_frame(frame_type, payload))
 

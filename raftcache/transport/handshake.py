@@ -163,10 +163,11 @@ def check_hello(
     has_reached: Callable[[BootPosition], bool] = lambda last_seen: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
-    """Returns the reply or the refusal with which the acceptor (`mine`) answers `hello`.
+    """Returns the reply or the refusal with which this node, whose identity is `mine`, answers `hello`.
 
-    `newest_incarnation` and `last_seen` are what it last saw of the dialer. `has_reached(position)` says whether its
-    own data directory has been at that position. `level` is the cluster's feature level.
+    `newest_incarnation` and `last_seen` are the dialer's number of starts and disk position, as this node last saw
+    them. `has_reached(position)` says whether this node's data directory has been at that position. `level` is the
+    cluster's feature level.
     """
     theirs = hello.identity
     version = min(hello.version_max, PROTOCOL_VERSION_MAX)
@@ -215,9 +216,10 @@ def check_hello(
 def check_hello_reply(
     reply: HelloReply, mine: PeerIdentity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
 ) -> RaftCacheError | None:
-    """Returns the error for an unacceptable reply, or None. The dialer does not rely on the acceptor's checks.
+    """Returns the error for an unacceptable handshake reply, or None. The dialer does not rely on the acceptor's
+    checks.
 
-    `expected` is the node that was dialed, and `newest_incarnation` the highest that was seen of it. `level` is the
+    `expected` is the node that was dialed, and `newest_incarnation` its highest known number of starts. `level` is the
     cluster's feature level.
     """
     theirs = reply.identity
@@ -312,4 +314,4 @@ def decode_refusal(payload: bytes) -> HelloRefusal:
 
 
 DURABLE = struct.Struct("<QQ")
-"""The payload of a DURABLE frame: how far the sender's log is durable, and how many saves of its votes are."""
+"""The payload of a DURABLE frame: the sender's synced WAL position, and how often it has saved its votes."""

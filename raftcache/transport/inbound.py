@@ -63,7 +63,9 @@ TLS_HANDSHAKES_MAX = 16
 
 
 class PeerListener:
-    """The listening socket of the peer port, and all connections that it has accepted."""
+    """The listening socket of the peer port, and all connections that it has accepted. A *link* is a peer's long-lived
+    connection for its Raft messages and requests.
+    """
 
     def __init__(
         self, local: LocalNode, snapshots: IncomingSnapshots, *, on_inbound_link: Callable[[NodeId], None]
@@ -129,7 +131,9 @@ class PeerListener:
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """Ends the bootstrap-only links once this node has joined a cluster, so that their peers dial again as members."""
+        """Ends the links to peers that shared no cluster with this node, so that they dial again as members. Call it
+        once this node has joined a cluster.
+        """
         for accepted in list(self._accepted):
             # The one-shot connection that told this node to join still waits for its response. It closes by itself.
             if accepted.bootstrap_only and accepted.purpose is not ConnectionPurpose.ONE_SHOT:
@@ -175,8 +179,8 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """Registers a link from a node of this cluster in place of its older one, and tells the handler. It ignores
-        connections for other purposes.
+        """Registers a link from a node of this cluster in place of that node's older link, and tells the `PeerHandler`.
+        It ignores connections that are not links.
         """
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
@@ -199,7 +203,7 @@ class PeerListener:
 
 
 class InboundConnection:
-    """The `ConnectionOwner` of one connection that a peer has dialed."""
+    """Handles the handshake and the frames of one connection that a peer has dialed."""
 
     def __init__(self, listener: PeerListener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
         settings = local.settings
@@ -210,7 +214,7 @@ class InboundConnection:
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
         self._unconfirmed_hello: Hello | None = None
-        """The HELLO of a link, from our reply until the peer confirms that with a DURABLE frame; otherwise None."""
+        """The peer's HELLO, while this node's reply waits for the peer's confirming DURABLE frame; otherwise None."""
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
@@ -280,7 +284,9 @@ class InboundConnection:
                 raise ProtocolError(f"node {node} sent a {frame_type.name} frame on a connection that it dialed")
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Cleans up. A restarted peer that broke off the handshake is recorded as running on a stale copy."""
+        """Unregisters the closed connection. If a restarted peer has broken off the handshake, it records that the peer
+        runs on a stale copy of its data directory.
+        """
         if self._snapshot is not None:
             self._snapshot.on_disconnected(error)
         if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
@@ -354,7 +360,7 @@ class InboundConnection:
         self._on_durable(node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
-        """Records how far the peer's disk is, so that a stale copy of it can be refused later."""
+        """Records the peer's durable disk position, so that a stale copy of its data directory can be refused."""
         if len(payload) != DURABLE.size:
             raise ProtocolError(f"node {node} sent a DURABLE frame of {len(payload)} bytes")
         log, votes = DURABLE.unpack(payload)

@@ -41,8 +41,8 @@ from raftcache.transport.handshake import (
 from raftcache.transport.outbox import BULK_BYTES_MAX, RPC_BYTES_MAX
 
 MISSED_PINGS_MAX = 3
-"""The number of missed pings after which a peer's link counts as dead when another process with the same node id wants
-to connect.
+"""After this many missed pings, a peer's connection counts as dead, so that another process with the same node id may
+connect.
 """
 
 Respond = Callable[[bytes | RaftCacheError], None]
@@ -169,7 +169,9 @@ class OwnBootIds(Protocol):
     """The boot id of the running process."""
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this data directory has been where a peer last saw it. If not, it is a stale copy."""
+        """Returns whether this data directory has reached the boot id and disk position that a peer last saw. If not,
+        it is a stale copy.
+        """
         ...
 
 
@@ -208,7 +210,7 @@ class Flushable(Protocol):
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """Returns the identity that a node presents in handshakes. See `LocalNode.realm` for `realm`."""
+    """Returns the identity that a node presents in handshakes. The name `realm` is mixed into its cluster id."""
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.limits.frame_bytes_max, NEWEST
@@ -254,7 +256,7 @@ class LocalNode:
     refuses links until then.
     """
     durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
-    """Returns how far this node's log is durable, and how many saves of its votes are."""
+    """Returns this node's synced WAL position, and how often it has saved its votes."""
     feature_level: Callable[[], int] = lambda: BASE
     """Returns the cluster's feature level. Nodes whose release does not support it are refused."""
     traffic: dict[NodeId, PeerTraffic] = field(default_factory=dict)
@@ -301,7 +303,7 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
-        """Records how far the disk of `node` is. Under one boot id, the position never goes back."""
+        """Records the durable disk position of `node`. Under one boot id, the position never goes back."""
         if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
             self.last_seen[node] = (
@@ -384,7 +386,9 @@ class LocalNode:
         return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this data directory has been where a peer last saw it. If not, it is a stale copy."""
+        """Returns whether this data directory has reached the boot id and disk position that a peer last saw. If not,
+        it is a stale copy.
+        """
         if self.boot_ids is None:
             return True
         number, log, votes = last_seen

@@ -59,7 +59,11 @@ class PeerStatus:
 
 
 class PeerNetwork:
-    """A node's TCP connections to all other nodes, which it dials on demand."""
+    """A node's TCP connections to all other nodes, which it dials on demand.
+
+    A *link* is the connection that carries one node's messages and requests to a peer. A *one-shot* link carries a
+    single request to an address.
+    """
 
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
@@ -223,7 +227,9 @@ class PeerNetwork:
         self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Dials each of `nodes` whose link is idle, so that it learns this node's boot id and can refuse a stale copy."""
+        """Dials each of `nodes` whose link is idle. The peer thus learns this node's boot id, and can refuse a stale
+        copy of this data directory.
+        """
         for node in nodes:
             link = self._links.get(node) or self._create_link(node)
             if link.state is LinkState.IDLE:

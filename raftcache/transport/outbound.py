@@ -81,7 +81,7 @@ class LinkState(IntEnum):
 
 
 class OutboundLink:
-    """The link to one peer, with its send queues and its requests in flight.
+    """A link: the connection that this node dials to one peer, with its send queues and its requests in flight.
 
     With `node` set to `ANY_NODE` it is a one-shot link, which carries one request to whichever node has the address.
     """
@@ -438,8 +438,8 @@ class OutboundLink:
         self._establish(connection, reply)
 
     def _on_duplicate_node(self, explanation: str) -> None:
-        """Reports this node as a copy if a peer's `DUPLICATE_NODE` refusals persist: it would soon forget a dead
-        process.
+        """Handles the peer's refusal that another process has this node's id. If such refusals persist, it reports this
+        node as a stale copy, because the peer would have forgotten a dead process by then.
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns
@@ -495,7 +495,9 @@ class OutboundLink:
         )
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Fails the dial during the handshake. Later it starts the backoff, and reports the peer as disconnected."""
+        """Handles the end of the connection. During the handshake, the dial fails. After it, the link starts its
+        backoff, and reports the peer as disconnected.
+        """
         if connection is not self._connection:
             return
         handshake = self._handshake

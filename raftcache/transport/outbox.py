@@ -63,7 +63,9 @@ class RpcFrame:
 
 
 class Outbox:
-    """The three send queues of one peer connection."""
+    """The three send queues of one peer connection: *urgent* for heartbeats, votes, acknowledgements and pings, *RPC*
+    for requests and responses, and *bulk* for AppendEntries.
+    """
 
     __slots__ = (
         "_bulk",
@@ -196,7 +198,7 @@ class Outbox:
         return self._rpc_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
-        """Removes and returns all urgent frames, and others until there are about `bytes_wanted`."""
+        """Removes and returns the bytes to write next: all urgent frames, then others up to about `bytes_wanted`."""
         writer = FrameWriter()
         for frame_type, payload in self._control:
             writer.add(frame_type, [payload], len(payload))
@@ -267,7 +269,7 @@ class Outbox:
 
 
 def _add_section(writer: FrameWriter, buffers: list[bytes], count: int, size: int) -> None:
-    """Adds a RAFT frame with the `count` messages in `buffers`. `size` includes the head of the section."""
+    """Adds a RAFT frame with the `count` messages in `buffers`. `size` is their bytes plus `SECTION_HEAD_BYTES`."""
     writer.add(FrameType.RAFT, [encode_head(count), *buffers], size)
 
 

@@ -199,7 +199,10 @@ class SnapshotReceiver:
                 self._on_end(payload)
 
     def _on_begin(self, payload: bytes) -> None:
-        """Asks the node for a sink, or passes its refusal on. Raises: `ProtocolError` for a second snapshot."""
+        """Handles SNAPSHOT_BEGIN: gets a sink from the node, or tells the sender why the node refuses the snapshot.
+
+        Raises: `ProtocolError` for a second snapshot on this connection.
+        """
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
         begin = SNAPSHOT_BEGIN.decode(payload)
@@ -218,7 +221,10 @@ class SnapshotReceiver:
         return self._sink
 
     def _on_chunk(self, chunk: bytes) -> None:
-        """Stores a chunk, and pauses while the disk lags. Raises: `ProtocolError` beyond the announced size."""
+        """Stores a chunk, and pauses reading while the disk lags.
+
+        Raises: `ProtocolError` if the snapshot exceeds its announced size.
+        """
         sink = self._require_sink()
         self._bytes_left -= len(chunk)
         if self._bytes_left < 0:
