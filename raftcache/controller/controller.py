@@ -22,7 +22,7 @@ from raftcache.shard.request import ReplySink, Request
 
 @dataclass(slots=True)
 class ControllerParts:
-    """The parts of the controller for one term of the catalog."""
+    """The components that make up the controller during one term of the catalog."""
 
     term: int
     job_runner: JobRunner
@@ -33,7 +33,9 @@ class ControllerParts:
 
 
 class Controller:
-    """Runs the controller's parts. Every node has one, which is idle unless the node leads the catalog."""
+    """Runs the controller's parts, such as the job runner and the balancer. Every node has a `Controller`, which is
+    idle unless the node leads the catalog.
+    """
 
     def __init__(
         self,
@@ -118,8 +120,8 @@ class Controller:
             parts.balancer = None
 
     def _count_absences(self) -> None:
-        """Adds a tick to `_away_ms`, but only while this node's replica of the catalog knows a leader. Otherwise this
-        node may be the one that is cut off.
+        """Adds a tick to the time for which each disconnected node has been away, but only while this node's replica of
+        the catalog knows a leader. Otherwise this node may be the one that is cut off.
         """
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is None:

@@ -109,7 +109,9 @@ class JobRunner:
             self._metadata.update(step, self._on_written)
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
-        """Allows the next write. A failed one needs no handling, because the step is computed again."""
+        """Allows the next write of the metadata. A failed write needs no handling, because the jobs' steps are computed
+        again.
+        """
         self._writing = False
 
     def _log_events(self, before: Job | None, job: Job) -> None:
@@ -121,7 +123,9 @@ class JobRunner:
             observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata, receivers: ReceiverInfo) -> NodeConditions:
-        """Returns the nodes' conditions without `now_ms`, and asks draining nodes how many shards they lead."""
+        """Returns what jobs need to know about the nodes, with the field `now_ms` left at 0. It also asks draining
+        nodes how many shards they lead.
+        """
         network, now_ns = self._env.network, self._env.clock.monotonic_ns()
         live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
         self._away_since_ns = {
@@ -177,7 +181,9 @@ class JobRunner:
     def _blocked_for_long(
         self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
-        """Updates `_blocked_since_ns`, and returns the moves that have been blocked for `GIVE_UP_AFTER_NS`."""
+        """Updates `_blocked_since_ns`, and returns `(shard, receiving node)` for each move whose replica the leader has
+        been unable to copy for `GIVE_UP_AFTER_NS`.
+        """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
             for receiver in metadata.shards[shard].receiving_nodes() if shard in metadata.shards else ():

@@ -50,7 +50,9 @@ class NodeReplacement:
                 self._env.rpc.call_address(address, IDENTIFY_NODE, None, on_response, self._deadline_ns())
 
     def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
-        """Replaces the member `listed` by the node at its address, if that is its automatic successor."""
+        """Replaces the member `listed` by the node that has answered at its address, if `is_automatic_successor` allows
+        that.
+        """
         if isinstance(response, IdentityMismatch):
             self._report_address_taken(listed, response.message)
         if isinstance(response, RaftCacheError):
@@ -77,7 +79,9 @@ class NodeReplacement:
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
     def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Invites the node `entry` if `outcome` has it as a successor. A later search repeats a lost invitation."""
+        """Invites the node `entry` to join the cluster if the updated metadata, `outcome`, expects it to replace a
+        member. A later tick repeats a lost invitation.
+        """
         if isinstance(outcome, ClusterMetadata) and is_expected_successor(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
             address, invitation = parse_address(entry.peer_address), pack_document(outcome)

@@ -78,7 +78,9 @@ class UsageRound:
 
 
 class QuotaAllocator:
-    """Sends each shard its shares of the namespaces' limits, during one `term` of the catalog."""
+    """Sends each shard its allocation, which is its shares of the namespaces' limits, during one `term` of the catalog.
+    Each round collects usage reports from all nodes, and computes new allocations from them.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None], term: int
@@ -151,8 +153,8 @@ class QuotaAllocator:
             self._take_step(round_, self._allocate(slots, reports))
 
     def _take_step(self, round_: UsageRound, steps: Iterator[bool]) -> None:
-        """Runs one of `steps`, and schedules the next. The round ends only after the last, so that no reports are
-        collected while allocations are still being sent.
+        """Runs the round's computation, `steps`, up to its next pause, and schedules the rest. The round ends only
+        after the last step, so that no reports are collected while allocations are still being sent.
         """
         if round_ is not self._round:
             return

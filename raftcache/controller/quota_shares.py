@@ -31,9 +31,7 @@ class QuotaClaim:
     share: int
     used: int
     wanted: int = 0
-    """The amount that a recent write would have added, which the shard refused, or evicted because it exceeded the
-    share.
-    """
+    """The size of a recent write that did not fit into the share, so that the shard refused it or evicted its key."""
     exhausted: bool = False
     """Whether the shard has nothing left to evict, so that it cannot give back the quota that it uses."""
 
@@ -46,8 +44,8 @@ def first_share(limit: int, ranges: SlotRanges) -> int:
 
 
 def scaled_share(limit: int, ranges: SlotRanges, *, old_limit: int, old_share: int) -> int:
-    """Returns a shard's share of `limit` if the usage of the other shards is unknown. It keeps its part of an old
-    limit, and a new one is divided by slots.
+    """Returns a shard's share of `limit` if the usage of the other shards is unknown. The shard keeps the fraction that
+    it had of `old_limit`. If there was no limit, its share is proportional to its slots.
     """
     if limit == UNLIMITED:
         return UNLIMITED
@@ -55,7 +53,9 @@ def scaled_share(limit: int, ranges: SlotRanges, *, old_limit: int, old_share: i
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """Returns the shares after one step towards `ideal_shares`. They stay as they are while no shard is short."""
+    """Returns each shard's share of `limit` after one step towards `ideal_shares`. The shares stay as they are while
+    they fit the limit and no shard is short of quota.
+    """
     ideal = ideal_shares(limit, claims, evicts=evicts)
     short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
     # A shard may have filled its old share before the smaller one reached it.
@@ -104,7 +104,9 @@ def apportion(total: int, weights: list[int]) -> list[int]:
 
 
 def _is_short(claim: QuotaClaim, ideal: int) -> bool:
-    """Returns whether raising the share to `ideal` lets a refused write fit, or more than doubles the headroom."""
+    """Returns whether a shard is short of quota: raising its share to `ideal` would let a refused write fit, or more
+    than double the unused part of the share.
+    """
     headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
     if claim.wanted and headroom < claim.wanted <= ideal_headroom:
         return True

@@ -26,7 +26,9 @@ REQUESTS_PER_ROUND_MAX: Final = 8
 def with_automatic_split(
     metadata: ClusterMetadata, plan: SplitPlan, *, seen: ClusterMetadata, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the planned split submitted, unless `seen`, the basis of the plan, is out of date."""
+    """Returns `metadata` with the planned split submitted. It submits nothing if `seen`, the metadata on which the plan
+    is based, is out of date.
+    """
     is_current = (metadata.next_change, metadata.settings, metadata.nodes) == (
         seen.next_change,
         seen.settings,

@@ -51,7 +51,9 @@ BUSY_ROUND_MS: Final = 1_000
 ROUNDS_PER_WAIT: Final = 4
 """The fewest rounds within `heal.after` and within `balance.after`. Short settings make rounds more frequent."""
 PAUSES_PER_SLICE: Final = 16
-"""The items taken from the planner in one event-loop iteration. That takes a few milliseconds with 100 nodes."""
+"""How many decisions and pauses the planner may yield in one event-loop iteration. That takes a few milliseconds with
+100 nodes.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -101,7 +103,9 @@ class Balancer:
         self._stats = ClusterStats(away_ms)
         self.splits = AutoSplitter(env, metadata, self._stats)
         self._is_balanced = False
-        """Whether the last round found nothing to do, although no job, operator or unproven node held it up."""
+        """Whether the last round found nothing to do, although no job, operator or unproven node kept it from
+        balancing.
+        """
         self._passed_ms = 0
         """The time since the last balancing round began."""
         self._in_round = False
@@ -112,7 +116,9 @@ class Balancer:
         that somebody else is changing the cluster.
         """
         self._quiet_ms = 0
-        """The time since a node last joined or left, or a job that the balancer did not submit last changed or was open."""
+        """How long no node has joined or left, and no job has changed or been open. The balancer's own jobs do not
+        count.
+        """
         self._stopped = False
 
     def stop(self) -> None:

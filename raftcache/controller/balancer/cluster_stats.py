@@ -26,15 +26,17 @@ ROUNDS_TO_FAIL: Final = 3
 lost message or a checkpoint.
 """
 DOUBLINGS_MAX: Final = 5
-"""How often a failing node's probation doubles, up to 32 times `balance.after`. A node that is healthy for twice that
-long starts afresh.
+"""How often failures can double the time for which a node must be healthy to count as steady, up to 32 times
+`balance.after`. A node that is healthy for twice that long starts afresh.
 """
 LAGGING_PERCENT: Final = 25
-"""A node is lagging if its event loop loses this percentage of its time more than the median node's. So nodes that lag
-equally keep their leaderships.
+"""A node is lagging if the share of time that its event loop loses to stalls is this many percentage points above the
+median node's. So nodes that lag equally keep their leaderships.
 """
 CALM_PERCENT: Final = 10
-"""A node gets no more work if its event loop loses this percentage of its time more than the median node's."""
+"""A node gets no more work if the share of time that its event loop loses to stalls is this many percentage points
+above the median node's.
+"""
 STOPPED_MS: Final = 3_000
 """How long a replica must be stopped to count as failed. One that is rebuilding a damaged state usually runs again
 sooner.
@@ -57,14 +59,16 @@ class NodeStats:
     bad_rounds: int = 0
     """The number of consecutive rounds in which the node was silent or slow."""
     failures: int = 0
-    """The number of the node's recent failures. Each one doubles its probation."""
+    """The number of the node's recent failures. Each one doubles how long it must be healthy to count as steady."""
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
     """For each live node that this node cannot reach, the number of consecutive rounds in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
-        """Returns the replicas stopped for at least `duration_ms`, or none if the node missed the last round."""
+        """Returns the node's replicas that have been stopped for at least `duration_ms`. The set is empty if the node
+        sent no report in the last round.
+        """
         if self.report is None or self.silent_rounds:
             return set()
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
@@ -134,7 +138,9 @@ class ClusterStats:
         self.round = 0
 
     def record_round(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
-        """Records a round, `passed_ms` after the last. `reports` has every node, with None for a silent one."""
+        """Records one round of load reports. `reports` maps every node to its report, or to None if it did not respond.
+        `passed_ms` is the time since the last round.
+        """
         self.round += 1
         self.nodes = {node: self.nodes.get(node) or NodeStats() for node in reports}
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
@@ -168,7 +174,9 @@ class ClusterStats:
         return broken
 
     def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
-        """Stores a report unless its term is old, and updates the shard's moving average over `mean_ms`."""
+        """Stores a leader's report `led`, made at `at_ms`, unless its term is old. It also updates the shard's request
+        rate, a moving average over `mean_ms`.
+        """
         known = self.shards.get(led.shard)
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)

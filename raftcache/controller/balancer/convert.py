@@ -87,8 +87,8 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 
 
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
-    """Returns the planner's view of each node. A node whose successor is dead or takes no replicas does not count as
-    leaving, so that the balancer rebuilds its replicas elsewhere.
+    """Returns the planner's view of each node. A node that is being replaced does not count as leaving if its successor
+    is dead or takes no replicas, so that the balancer rebuilds its replicas elsewhere.
     """
     views = {}
     for node, listed in metadata.nodes.items():

@@ -41,12 +41,12 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16
-"""The number of the balancer's moves in progress at which it plans no further healing. `jobs.moves-max` limits how many
-of them copy data at once, and raises this number to twice its value.
+"""With this many of the balancer's moves in progress, it plans no further healing. Twice `jobs.moves-max` applies
+instead if that is more. That setting also limits how many moves copy data at once.
 """
 MOVES_MAX: Final = 4
-"""The number of the balancer's moves in progress at which it plans no further moves but those that heal. Balancing can
-wait. `jobs.moves-max` raises this number to half its value.
+"""With this many of the balancer's moves in progress, it plans only moves that heal, because balancing can wait. Half
+of `jobs.moves-max` applies instead if that is more.
 """
 LEADER_CHANGES_MAX: Final = 8
 """The most leader changes in one plan. Each transfer delays its shard's writes by two round trips."""
@@ -55,11 +55,11 @@ SPARE_BYTES: Final = 256 * MIB
 again soon.
 """
 SMALL_BYTES: Final = 64 * MIB
-"""The smallest unit of shard size in a node's load score. For a smaller shard, the size weighs less than the replica
-itself.
-"""
+"""At least this many bytes are needed to add as much to a node's load score as one more replica does."""
 SMALL_LOAD: Final = 500
-"""The smallest unit of requests per second in a node's load score. It is a few per cent of what one core can serve."""
+"""At least this many requests per second are needed to add as much to a node's load score as one more leadership does.
+It is a few per cent of what one core can serve.
+"""
 SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
 LOAD_NOISE: Final = 0.2
@@ -112,7 +112,9 @@ def _wide_outage(cluster: ClusterView) -> str:
 
 
 class _Planner:
-    """Makes one plan. It tracks each node's load and disk space as they will be after the decisions so far."""
+    """Makes the decisions of one balancing round. It tracks each node's load and disk space as they will be after the
+    decisions so far. A node has two scores (`LoadScore`): one for its replicas, and one for its leaderships.
+    """
 
     def __init__(self, cluster: ClusterView) -> None:
         self.moves = 0
@@ -329,7 +331,9 @@ class _Planner:
         return self.moves < self._moves_max and not shard.operator_placed and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
-        """Returns whether the voters are on different hosts, and evenly spread over that many zones and racks."""
+        """Returns whether the shard's voters are on different hosts, and evenly spread over zones and racks. `zones`
+        and `racks` say how many of each are available.
+        """
         localities = [self._localities[node] for node in shard.voters]
         hosts = [locality.host for locality in localities if locality.host]
         return (
@@ -339,15 +343,17 @@ class _Planner:
         )
 
     def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether the replica on `source` would be safer on a host of its own in one of `domains`, judged by
-        the first `known` fields of `DomainOverlap`.
+        """Returns whether the replica on `source` would share fewer failure domains with the other voters if it had a
+        host of its own in one of `domains`. Only the first `known` fields of `DomainOverlap` are compared.
         """
         others = [self._localities[node] for node in shard.voters if node != source]
         here = domain_overlap(self._localities[source], others)[:known]
         return any(domain_overlap(domain, others)[:known] < here for domain in domains)
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
-        """Returns the overlap with the other voters that the replica on `source` would have on the node `at`."""
+        """Returns the failure domains that the replica on `source` would share with the shard's other voters if it were
+        on the node `at`.
+        """
         return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
@@ -375,8 +381,8 @@ class _Planner:
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:
-        """Returns the node on which to rebuild the replica on `lost`, or None. It prefers another healthy node, then
-        `lost` itself, then a suspect node.
+        """Returns the node of `accepting` on which to rebuild the failed replica of the node `lost`, or None. It
+        prefers another healthy node, then `lost` itself, then a node on which a replica failed recently.
         """
         trusted = {node for node in accepting if not self._nodes[node].suspect}
         target = self._choose_target(shard, lost, trusted, spare_bytes=0)
@@ -385,8 +391,8 @@ class _Planner:
         return target if target is not None else self._choose_target(shard, lost, accepting - trusted, spare_bytes=0)
 
     def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
-        """Returns the first node of `ascending` to which moving the replica on `source` improves the balance without
-        sharing more failure domains, or None.
+        """Returns a less loaded node for the replica on `source`, or None. The move must improve the balance, and must
+        not make the voters share more failure domains. `ascending` has the candidates, lowest score first.
         """
         here = self._overlap(shard, source, source)
         # Nodes of a small zone always carry more, so this search fails for them in every round. It must fail fast.
@@ -452,7 +458,9 @@ def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
 
 
 def _is_evenly_spread(used: list[tuple[str, str]], domains: int) -> bool:
-    """Returns whether the replicas' failure domains, `used`, are as even as possible with that many `domains`."""
+    """Returns whether replicas are spread as evenly as possible over failure domains. `used` has each replica's `(zone,
+    rack)`, and `domains` is the number of available domains.
+    """
     if domains == 1 or len(set(used)) == len(used):
         return True
     counts = Counter(used).values()

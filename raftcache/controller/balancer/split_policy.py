@@ -30,7 +30,9 @@ from raftcache.shard.split.split_point import SplitPoint, SplitPoints
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 HALF_PERCENT_MIN: Final = 20
-"""The smallest share that either half of an automatic split may get. Only a slot with over 60 % can prevent that."""
+"""The smallest percentage of a shard's size or load that either child of an automatic split may get. Only a slot with
+over 60 % can prevent that.
+"""
 BUSY_CPU_PERCENT: Final = 70
 """The CPU use, in per cent of one core, from which a leader counts as busy."""
 HOT_SHARE: Final = 1.5
@@ -46,7 +48,7 @@ CANCEL_WAITS: Final = 10
 DOUBLINGS_MAX: Final = 10
 """How often the wait after a failed split doubles. With the default of `balance.after`, it ends at 17 hours."""
 RECORDS_MIN: Final = 1_000
-"""The fewest records that say more about where a shard's keys will be than the middle of its slots does."""
+"""The fewest records from which a shard's data predicts a better split point than the middle of its slots."""
 SHARDS_PER_NODE_MAX: Final = 2
 """With this many shards for each node, a node that leads none causes no split. Something else keeps it from leading."""
 LOAD_SHARDS_PER_NODE_MAX: Final = 8
@@ -166,7 +168,9 @@ def _data_shards(cluster: ClusterView) -> list[ShardView]:
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
-    """Returns the hot shards whose leaders are busy, while another node uses at most half as much CPU time."""
+    """Returns the shards that get at least `HOT_SHARE` times one node's share of all requests. A shard counts only if
+    its leader is busy, and another node uses at most half as much CPU time.
+    """
     shards = _data_shards(cluster)
     able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
     if not able:
@@ -191,8 +195,8 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the `receivers` that justify a split because they lead no shard. If there are enough shards for all
-    receivers, the balancer gets to try moving one first.
+    """Returns the nodes among `receivers` that lead no shard, and so justify a split. If there are enough shards for
+    all receivers, it returns none until the balancer has had its chance to move one.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
@@ -219,7 +223,9 @@ def _candidates(
 
 
 def _weight(shard: ShardView) -> tuple[int, int, int]:
-    """Returns the sort key by which a shard is chosen to be split for an idle node."""
+    """Returns `(request rate, bytes, slots)`, the sort key for choosing the shard to split when a node leads none. A
+    small rate or size counts as 0.
+    """
     load = shard.load if shard.load >= SMALL_LOAD else 0
     return load, shard.state_bytes if shard.state_bytes >= SMALL_BYTES else 0, shard.slots
 
