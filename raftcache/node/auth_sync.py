@@ -34,9 +34,13 @@ RETRY_EVERY_NS: Final = 200 * NS_PER_MS
 UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND
 """After how long without a successful read of the catalog a node reports its users as unconfirmed. An election takes less."""
 PAUSE_NS: Final = NS_PER_SECOND
-"""The gap between two ticks that counts as a pause. A change of users waits longer than that for a silent node."""
+"""The gap between two ticks from which the process counts as having been paused. A change of users waits longer than
+that for a silent node.
+"""
 HOLD_TICKS_MAX: Final = 30
-"""How many ticks (3 s) requests wait for the catalog after a pause. Then the node goes on as one that is cut off."""
+"""How many ticks (3 s) requests wait for the catalog to confirm the users after the process was paused. Then the node
+goes on as one that is cut off.
+"""
 START_WAIT_SECONDS: Final = 5.0
 """How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients
 then use other nodes, instead of being refused by this one.
@@ -46,8 +50,8 @@ PEERS_WAIT_SECONDS: Final = 1.0
 
 
 class AuthSync:
-    """Passes each new version of the users and roles to a node's `Authorizer`, and has the catalog confirm regularly
-    that no newer one exists. Without confirmation for longer than `grace_ms`, the authorizer refuses clients.
+    """Passes each new version of the *table* of users and roles to a node's `Authorizer`, and has the catalog confirm
+    regularly that no newer one exists. Without confirmation for longer than `grace_ms`, the authorizer refuses clients.
     """
 
     def __init__(
@@ -180,7 +184,7 @@ class AuthSync:
             self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the table from this node's metadata, and its `TableState`."""
+        """Gives the authorizer the table from this node's metadata, and tells it whether the table is current."""
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
         if node.engine is None or node.engine.metadata_cache.in_doubt:

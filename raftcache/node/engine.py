@@ -365,7 +365,9 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
-        """Sums `_unapplied_bytes` over the `touched` replicas and those that are queued for the next turn."""
+        """Recounts the bytes of entries that wait to be applied, in the `touched` replicas and those that are queued
+        for the next turn.
+        """
         self._unapplied_bytes = 0
         for replica in touched.values():
             self._unapplied_bytes += replica.unapplied_bytes
@@ -374,7 +376,9 @@ class Engine:
                 self._unapplied_bytes += replica.unapplied_bytes
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
-        """Takes steps 1 and 2 of a turn for one replica. Returns its `Ready`, if any, which the log writer also gets."""
+        """Proposes one replica's queued writes, requests a read index for its queued reads, and sends its Raft
+        messages. Returns its `Ready`, if any, which the log writer also gets.
+        """
         ready: Ready | None = None
         if not self.registry.is_running(replica):
             return None

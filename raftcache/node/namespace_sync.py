@@ -34,19 +34,23 @@ from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 
 ADOPTION_TIMEOUT_NS: Final = 4_000 * NS_PER_MS
-"""How long an admin call waits for the shards. It outlasts an election, or a delegation of the client cache."""
+"""How long an admin call waits for the shards to apply a new list of namespaces. It outlasts an election, or a
+delegation of the client cache.
+"""
 SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
 ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
-"""How long a leader leaves a changed limit to the `QuotaAllocator`, which divides it by usage and so evicts less."""
+"""How long a shard's leader waits for the `QuotaAllocator` to divide a namespace's changed limit, before it computes
+its own share. The allocator divides by usage, and so evicts less.
+"""
 PROPOSALS_MAX: Final = 128
-"""The most lists that this node has in flight, which bounds the work of one turn."""
+"""The most proposals of a list of namespaces that this node has in flight, which bounds the work of one turn."""
 
 OnAdopted = Callable[[list[SuspendedPart] | RaftCacheError], None]
 
 
 @dataclass(slots=True, eq=False)
 class _AdoptionWait:
-    """One call of `NamespaceSync.await_adoption` in progress."""
+    """One call of `NamespaceSync.await_adoption`, which waits for shards to apply the list of namespaces of `epoch`."""
 
     epoch: int
     numbers: list[int]
@@ -59,7 +63,9 @@ class _AdoptionWait:
 
 
 class NamespaceSync:
-    """Keeps the shards that this node leads at its list of namespaces, and waits for the shards of other nodes."""
+    """Proposes this node's list of namespaces to the shards that it leads. It also lets a caller wait until shards on
+    any node have *adopted* a list, that is, applied it.
+    """
 
     def __init__(
         self,
@@ -77,14 +83,16 @@ class NamespaceSync:
         self._epoch = 0
         """The epoch of the list with which all replicas were last compared."""
         self._behind_since_ns: dict[Replica, int] = {}
-        """The leaders whose shard has an older list than this node."""
+        """Maps each local leader whose shard has an older list than this node to the time when that was first seen."""
         self._proposing: set[Replica] = set()
         self._unanswered: list[tuple[int, Callable[[AdoptingShards | None], None]]] = []
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
 
     def tick(self) -> None:
-        """Finds leaders with an old list, repeats what has failed, and enforces the timeouts."""
+        """Proposes the list to shards that still lack it, answers and repeats requests for its adoption, and ends
+        overdue waits and suspensions.
+        """
         if self._registry.metadata.namespaces.epoch:
             self._update_leaders(self._registry.to_visit())
             self._end_overdue_suspensions()
@@ -100,7 +108,9 @@ class NamespaceSync:
             self._env.scheduler.call_soon(partial(self._update_leaders, []))
 
     def _update_leaders(self, replicas: list[Replica]) -> None:
-        """Proposes the list at the leaders that are known to lack it, and at those among `replicas` that do."""
+        """Proposes this node's list through each local leader whose shard has an older one. It checks `replicas`, and
+        the leaders that were behind before.
+        """
         listed, now_ns = self._registry.metadata.namespaces, self._env.clock.monotonic_ns()
         if self._epoch != listed.epoch:
             self._epoch, replicas = listed.epoch, list(self._registry.replicas.values())
@@ -124,13 +134,17 @@ class NamespaceSync:
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
-        """Goes on with the remaining leaders when the last proposal has been applied. Errors wait for the next tick."""
+        """Ends one proposal of the list. Once none is in flight, it proposes the list to the shards that still lack it.
+        After an error, that waits for the next tick.
+        """
         self._proposing.discard(replica)
         if isinstance(outcome, InternalResult) and not self._proposing:
             self._update_leaders([])
 
     def on_request(self, sender: NodeId, epoch: int, respond: Callable[[AdoptingShards | None], None]) -> None:
-        """Serves `ADOPT_NAMESPACES`. It responds when this node's leaders have the list, or else at the next tick."""
+        """Serves `ADOPT_NAMESPACES`, which asks which shards here have the list of `epoch`. It responds once all shards
+        that this node leads have it, or else at the next tick.
+        """
         self._unanswered.append((epoch, respond))
         if self._registry.metadata.namespaces.epoch < epoch:
             self._metadata.pull_from(sender)
@@ -138,7 +152,7 @@ class NamespaceSync:
             self._update_leaders([])
 
     def _respond(self) -> None:
-        """Responds to all waiting requests with what this node's replicas have applied by now."""
+        """Answers each waiting `ADOPT_NAMESPACES` request with the shards whose local replicas have applied its list."""
         unanswered, self._unanswered = self._unanswered, []
         listed = self._registry.metadata.namespaces
         for epoch, respond in unanswered:
@@ -186,14 +200,16 @@ class NamespaceSync:
         self._ask_nodes(wait)
 
     def _ask_nodes(self, wait: _AdoptionWait) -> None:
-        """Sends `ADOPT_NAMESPACES` to each node that owes no response."""
+        """Asks every node which shards have applied the list that `wait` is waiting for. It skips the nodes whose
+        previous request is still in flight.
+        """
         for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
             wait.in_flight.add(node)
             self._env.rpc.call(node, ADOPT_NAMESPACES, wait.epoch, partial(self._on_response, wait, node))
         self._maybe_finish(wait)
 
     def _on_response(self, wait: _AdoptionWait, node: NodeId, response: AdoptingShards | RaftCacheError | None) -> None:
-        """Notes the shards that `node` has confirmed."""
+        """Notes the shards that `node` reports to have applied the list, and ends `wait` if it is complete."""
         wait.in_flight.discard(node)
         if response is not None:
             wait.awaited_nodes.discard(node)
@@ -217,7 +233,7 @@ class NamespaceSync:
 
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:
-    """Returns the shard's part of each suspended namespace in `numbers`. It skips those that the shard lacks."""
+    """Returns the state, in this shard, of each suspended namespace in `numbers`. It skips those that the shard lacks."""
     stats = machine.namespaces.stats
     return [
         SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each), machine.revision)

@@ -239,7 +239,7 @@ class Node:
         engine.submit(requests, sink)
 
     def load_plan(self) -> ClusterMetadata | None:
-        """Returns the saved plan, or None if there is none or it cannot be read."""
+        """Returns the initial cluster metadata that `init` has saved, or None if it is absent or unreadable."""
         try:
             return self._files.load_plan()
         except (Corruption, UnsupportedVersion):
@@ -289,14 +289,14 @@ class Node:
         )
 
     def _encoded_plan(self) -> bytes:
-        """Returns the encoded plan of this node's cluster, or no bytes if the node was not a first member."""
+        """Returns the encoded initial metadata of this node's cluster, or b"" if the node took no part in `init`."""
         plan = self.load_plan() if self.cluster is not None else None
         return plan.encode() if plan is not None and plan.cluster == self.cluster else b""
 
     # --- Becoming a member --------------------------------------------------------------------------------------------
 
     def _on_init(self, from_node: NodeId, payload: bytes, respond: OnResponse[None]) -> None:
-        """Makes this node a first member by the plan in `payload`, and responds when that is done."""
+        """Makes this node a member of the new cluster whose initial metadata is in `payload`, and then responds."""
         del from_node
         try:
             plan = ClusterMetadata.decode(payload, 1)
@@ -384,7 +384,7 @@ class Node:
             raise
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Durably makes this node a member, and opens one replica per step.
+        """Durably makes this node a member of the cluster, and opens its replicas, yielding after each.
 
         Raises: `StorageFull`, in which case the node has not become a member.
         """

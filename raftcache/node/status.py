@@ -164,8 +164,8 @@ def node_status(
     findings: ProcessFindings,
     siblings: dict[str, str],
 ) -> NodeStatus:
-    """Returns this node's report. It adds the engine's notices to `findings`, and one if `siblings`, the peer addresses
-    of the host's other nodes by name, have not joined.
+    """Returns this node's report for `raftcache status`. To `findings` it adds the engine's notices, and a notice if
+    other nodes of this host have not joined. `siblings` maps those nodes' names to their peer addresses.
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes

@@ -345,7 +345,9 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 def _with_restore_begun(
     spec: RestoreSpec, origin: JobOrigin, now_ms: int, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Starts a restore job: a new one, the one that `init --for-restore` made, or a cancelled one."""
+    """Returns the metadata with a restore job running. It reuses the job that `init --for-restore` made or a cancelled
+    one, and otherwise submits a new one.
+    """
     job = metadata.restore_job
     if job is None:
         metadata = submit_job(metadata, spec, origin, now_ms)

@@ -46,7 +46,7 @@ class FirstAdmin:
 
 
 class ClusterBootstrap:
-    """Coordinates `raftcache init`."""
+    """Coordinates `raftcache init`. It sends every node the *plan*, which is the initial cluster metadata."""
 
     def __init__(self, node: Node, peers: PeerClient) -> None:
         self._node = node
@@ -126,7 +126,9 @@ class ClusterBootstrap:
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
-        """Sends the plan to a node, and waits until it is a member. It retries while an earlier request runs there."""
+        """Sends the encoded plan to the node at `address`, and waits until that node is a member. It retries while an
+        earlier request runs there.
+        """
         clock = self._node.clock
         while True:
             try:
@@ -139,7 +141,7 @@ class ClusterBootstrap:
                 return
 
     async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, NodeIdentity]:
-        """Identifies this node, those at the addresses, and the other nodes on their hosts.
+        """Returns the identities of this node, the nodes at `peer_addresses`, and the other nodes on their hosts.
 
         Raises: `InvalidRequest` if two addresses lead to the same node.
         """
@@ -243,8 +245,8 @@ class ClusterBootstrap:
 
 
 async def _initial_auth_table(admin: FirstAdmin | None, earlier: ClusterMetadata | None) -> AuthTable:
-    """Returns the users of a new cluster: none, or `admin` with access control on. A matching password hash in the
-    `earlier` plan is reused, so that both attempts give the same result.
+    """Returns the users of a new cluster: none, or `admin` with access control on. It reuses a matching password hash
+    from `earlier`, the metadata of an interrupted `init`, so that both attempts give the same result.
 
     Raises: `InvalidRequest` for an invalid name or password.
     """

@@ -394,7 +394,8 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Applies `spec`, which the caller has `checked` to cancel the addition of a replica.
+    """Returns the metadata with `spec` applied, which cancels the addition of a replica. `checked` is the change that
+    `spec` stood for when the caller checked it.
 
     Raises: `PreconditionFailed` if the shard has changed meanwhile, so that `spec` would now remove a voter.
     """
@@ -427,7 +428,9 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
 
 
 def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: ReplicaChange) -> None:
-    """Raises `PreconditionFailed` if the receiving node is down, because the change would wait and block others."""
+    """Raises `PreconditionFailed` if the node that is to get a replica is down, because `change` would wait and block
+    other changes.
+    """
     placed = shard.replica(change.incoming)
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:

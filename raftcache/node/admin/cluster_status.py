@@ -25,7 +25,9 @@ STEP_SHARDS: Final = 100
 
 
 def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
-    """Fills the empty `info`. It yields after every `STEP_SHARDS` shards, so that the event loop can run."""
+    """Fills the empty `info` with the cluster's status, from the metadata and the nodes' reports. It yields after every
+    `STEP_SHARDS` shards, so that the event loop can run.
+    """
     reports = {report.replica: report for status in statuses.values() for report in status.replicas}
     info.feature_level = metadata.feature_level
     info.settings = settings_as_text(metadata.settings)
@@ -132,7 +134,7 @@ def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaSt
 
 
 def _mark_broken_links(shard: ShardInfo, statuses: NodeStatuses) -> None:
-    """Fills in `ReplicaInfo.unreachable` for the shard's voters."""
+    """Notes in each voter's `ReplicaInfo.unreachable` the shard's other voters to which it cannot connect."""
     voters = [
         (each, peers)
         for each in shard.replicas

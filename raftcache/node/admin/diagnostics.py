@@ -32,7 +32,9 @@ class DiagnosticsAdmin:
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
-        """Returns the nodes to ask for events: this one and the `event_peers`, or all if one is unreachable."""
+        """Returns the nodes to ask for events: this node and the `event_peers`, which keep copies of all events. If one
+        of those is unreachable, it returns all nodes.
+        """
         here = {self._node.node}
         others = set(event_peers(metadata)) - here
         if all(map(self._node.network.connected, others)):
@@ -67,7 +69,7 @@ class DiagnosticsAdmin:
 
 
 def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:
-    """Decodes journal lines into events, oldest first, with a node's name in place of its id in `peer`."""
+    """Decodes journal lines into events, oldest first. A node id in an event's `peer` field becomes the node's name."""
     names = {str(node): entry.name for node, entry in metadata.nodes.items()}
     events = [JournalEvent.decode(line) for line in reversed(newest_first)]
     for event in events:

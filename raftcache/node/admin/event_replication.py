@@ -24,7 +24,9 @@ from raftcache.telemetry.journal import EventJournal, newest_lines
 EVENT_PEERS_MIN = 3
 """The minimum number of nodes that keep copies of all events, if the cluster has that many."""
 PAGE_BYTES = LINE_BYTES_MAX
-"""The most bytes in one request to an event peer. That is some 150 events, so a whole journal takes half a minute."""
+"""The most bytes of events that one request copies to another node. That is some 150 events, so a whole journal takes
+half a minute.
+"""
 
 LIST_EVENTS = Rpc(76, EventFilter, list[str], timeout_ms=1500)
 """The RPC that returns the encoded events in the receiver's journal that match a filter."""
@@ -33,7 +35,9 @@ STORE_EVENTS = Rpc(77, list[str], str, timeout_ms=2000)
 
 
 def event_peers(metadata: ClusterMetadata) -> list[NodeId]:
-    """Returns the catalog's nodes, which are spread over failure domains already, and more up to `EVENT_PEERS_MIN`."""
+    """Returns the nodes that keep copies of all events. They are the catalog's nodes, which are spread over failure
+    domains already, and further nodes if those are fewer than `EVENT_PEERS_MIN`.
+    """
     catalog = metadata.shards.get(CATALOG_SHARD)
     found = [placed.node for placed in catalog.replicas] if catalog is not None else []
     if len(found) < EVENT_PEERS_MIN:
@@ -43,7 +47,7 @@ def event_peers(metadata: ClusterMetadata) -> list[NodeId]:
 
 @dataclass(slots=True)
 class _EventPeerProgress:
-    """Which of this node's events one event peer has stored."""
+    """Which of this node's events one event peer (a node that keeps copies of all events) has stored."""
 
     run: str = ""
     """The id of the event peer's process that confirmed `stored`. After a restart it may have lost some events."""
@@ -55,7 +59,9 @@ class _EventPeerProgress:
 
 
 class EventReplicator:
-    """Sends this node's events to the event peers, stores those of other nodes, and serves queries for events."""
+    """Sends this node's events to the *event peers*, the nodes that keep copies of all events. It also stores the
+    events of other nodes, and serves queries for events.
+    """
 
     def __init__(self, node: Node, journal: EventJournal) -> None:
         self._node = node
@@ -65,7 +71,7 @@ class EventReplicator:
         node.env.rpc.serve(STORE_EVENTS, self._on_page)
 
     def tick(self) -> None:
-        """Sends one page to each event peer that lacks events. It must be called once a second."""
+        """Sends one batch of events to each event peer that lacks some. It must be called once a second."""
         self._journal.end_round()
         engine = self._node.engine
         if engine is None:
@@ -88,7 +94,9 @@ class EventReplicator:
         self._node.env.rpc.call(node, STORE_EVENTS, page, partial(self._on_page_stored, peer, page))
 
     def _on_page_stored(self, peer: _EventPeerProgress, page: list[str], run: str | RaftCacheError) -> None:
-        """Records that the event peer has stored `page`. A new `run` voids its earlier confirmations."""
+        """Records that the event peer has stored the events in `page`. `run` is the id of its process. A new id means a
+        restart, which voids the peer's earlier confirmations.
+        """
         peer.in_flight = False
         if isinstance(run, RaftCacheError):
             return

@@ -52,7 +52,9 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def replica_count_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields notices if hosts or zones are too few, and if shards lack replicas that no job is adding."""
+    """Yields notices if there are too few hosts or zones for the replica count, and if shards lack replicas that no job
+    is adding.
+    """
     if shortage := domain_shortage(metadata):
         yield shortage
     if replica_count_job(metadata) is None and (short := shards_to_resize(metadata, shrink=False)):

@@ -43,12 +43,14 @@ class JobAdmin:
         self._cluster = cluster
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]:
-        """Returns the open or else the `ended` jobs that this node knows, oldest first. It needs no quorum."""
+        """Returns the open jobs that this node knows, or with `ended` the ended ones, oldest first. It needs no quorum."""
         jobs = self._node.require_engine().metadata.jobs
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
-        """Returns the job with this id or idempotency key, or None. An unknown one is looked up in the catalog."""
+        """Returns the job whose id or idempotency key is `name`, or None. If this node does not know the job, it asks
+        the catalog.
+        """
         # A node that was removed can still report that its own decommission is done.
         engine = self._node.engine or self._node.require_engine()
         job = _find_by_name(engine.metadata, name)
@@ -137,7 +139,8 @@ class JobAdmin:
         return at, SubmitResult(f"{submitted.description}\n{halves}", submitted.job)
 
     async def _split_point(self, info: ClusterInfo, shard: ShardId, *, by_load: bool) -> SplitPoint:
-        """Asks the shard's leader, as `info` names it, where its keys halve or, with `by_load`, its recent requests.
+        """Asks the shard's leader for the slot that divides the shard's keys in half or, with `by_load`, its recent
+        requests. `info` says which node leads.
 
         Raises: `Unavailable` if the shard has no leader; `PreconditionFailed` if it has had too few requests.
         """
@@ -182,7 +185,9 @@ class JobAdmin:
         return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
-        """Raises `PreconditionFailed` if a label contradicts the settings of a running node, which would undo it."""
+        """Raises `PreconditionFailed` if a label in `spec` contradicts a running node's own settings, because the node
+        would change it back.
+        """
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
                 entry = (await self._peers.call(node, IDENTIFY_NODE, None)).entry
@@ -196,7 +201,7 @@ class JobAdmin:
 
 
 def _check_room_for_split(metadata: ClusterMetadata, shard: ShardMetadata, space: SpaceUsage) -> None:
-    """Raises `PreconditionFailed` unless enough hosts have an active node with disk space for the children."""
+    """Raises `PreconditionFailed` unless enough hosts have an active node with disk space for the shard's children."""
     budget = DiskBudget(metadata, space)
     active = [node for node in metadata.nodes if metadata.is_active(node)]
     needs = f"the new shards need {len(shard.voters())} hosts with an active node"
@@ -219,7 +224,9 @@ def space_of(info: ClusterInfo) -> SpaceUsage:
 
 
 def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> SubmitResult:
-    """Returns the result of submitting `job`, which says so if the job existed `before` the call."""
+    """Returns the answer to the operator who has submitted `job`. `before` is the cluster metadata before the
+    submission. If the job existed then, the message says that it is not new.
+    """
     if job.id < before.next_change:
         return SubmitResult(f"job {job.id}: {job.what} ({job.state.value} already)", job)
     what = (

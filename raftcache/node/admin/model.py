@@ -158,7 +158,7 @@ class NamespaceInfo:
     evictions: int = 0
     expirations: int = 0
     version: str = ""
-    """A token that differs after any change of its keys other than an expiry."""
+    """A token that differs after any change of the namespace's keys other than an expiry."""
 
 
 @dataclass(slots=True)
@@ -171,10 +171,12 @@ class NodeExamination:
 
 
 EXAMINE_NODE = Rpc(78, bool, NodeExamination, timeout_ms=1500)
-"""Returns the facts about the receiver. If the request is True, its metrics are included."""
+"""The RPC that returns the receiver's report on its settings and host, with its metrics if the request is True."""
 
 LoadHistory = dict[str, list[float | None]]
-"""Time series by name, with one value for each window, newest first. None means that a window had no samples."""
+"""Time series of load by name, with one value for each window of 5 s, newest first. None means that a window had no
+samples.
+"""
 
 
 @dataclass(slots=True)
@@ -210,4 +212,4 @@ class ClusterLoad:
 
 
 NODE_LOAD = Rpc(140, bool, NodeLoad, timeout_ms=1500)
-"""Returns the receiver's load, with the details if the request is True."""
+"""The RPC that returns the receiver's load. If the request is True, it adds the details that the web console shows."""

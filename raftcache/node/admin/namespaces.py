@@ -136,7 +136,9 @@ class NamespaceAdmin:
     async def _update_names(
         self, name: str, change: Callable[[NamespaceList], NamespaceList], if_versions: dict[str, str] | None = None
     ) -> NamespaceList:
-        """Applies a `change` that takes `name` away from its namespace, in two phases, and returns the new list."""
+        """Applies a `change` that drops, renames or replaces the namespace `name`, and returns the new list. It first
+        suspends the namespaces that lose their names, and waits for their shards. `if_versions` is as for `replace`.
+        """
         suspended = await self._update(lambda old: old.with_suspended(old.losing_names_in(change(old))))
         losing = suspended.losing_names_in(change(suspended))
         if not losing:
@@ -188,7 +190,11 @@ class NamespaceAdmin:
     async def _await_adoption(
         self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool
     ) -> list[SuspendedPart]:
-        """Awaits `NamespaceSync.await_adoption`. Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`."""
+        """Waits until the shards of `namespaces` have the list `listed`, and with `by_nodes` the responding nodes too.
+        Returns the state of the suspended namespaces in those shards.
+
+        Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`.
+        """
         sync, numbers = self._node.require_engine().namespace_sync, [each.number for each in namespaces]
         deadline_ns = self._node.clock.monotonic_ns() + ADOPTION_TIMEOUT_NS
         parts: list[SuspendedPart] = await wait_for_callback(
@@ -197,7 +203,9 @@ class NamespaceAdmin:
         return parts
 
     async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
-        """Waits for the nodes and shards to have `listed`. Returns `response`, with a warning after a timeout."""
+        """Waits until the nodes, and the shards of the namespace `name`, have the list `listed`. Returns the message
+        `response`, with a warning appended if the wait timed out.
+        """
         try:
             await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
         except Unavailable:
@@ -205,8 +213,8 @@ class NamespaceAdmin:
         return response
 
     async def _collect_usage(self, *, leaders: bool) -> list[NamespaceUsageReport]:
-        """Returns the nodes' reports on all replicas, or only on `leaders`. While a shard in a split sends none, it
-        asks again for up to `SPLIT_TIMEOUT_NS`.
+        """Returns each node's report on the namespace usage of its replicas, or with `leaders` only of those that lead.
+        While a shard in a split is missing from the reports, it asks again for up to `SPLIT_TIMEOUT_NS`.
         """
         registry = self._node.require_engine().registry
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS

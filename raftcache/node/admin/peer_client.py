@@ -147,7 +147,9 @@ class PeerClient:
 
 
 async def wait_for_callback(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:
-    """Calls `start` with a callback, and returns what that is called with. A `RaftCacheError` is raised instead."""
+    """Calls `start` with a callback, waits until the callback is called, and returns its argument. If the argument is a
+    `RaftCacheError`, it is raised.
+    """
     future: asyncio.Future[_Outcome | RaftCacheError] = asyncio.get_running_loop().create_future()
 
     def settle(outcome: _Outcome | RaftCacheError) -> None:

@@ -23,7 +23,9 @@ class AuthSwitch:
         self._updater = updater
 
     async def status(self) -> tuple[ClusterMetadata, list[tuple[NodeMetadata, NodeAuthState | None]]]:
-        """Returns this node's metadata, and each node's state, or None if it is silent. It needs no quorum."""
+        """Returns this node's copy of the cluster metadata, and each node with the state of its access control, which
+        is None if it did not respond. It needs no quorum.
+        """
         metadata = self._node.require_engine().metadata
         states = await self._peers.call_all(metadata.nodes, AUTH_STATE, None)
         return metadata, [(entry, states.get(node)) for node, entry in metadata.nodes.items()]

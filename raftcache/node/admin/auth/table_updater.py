@@ -48,7 +48,7 @@ class AuthTableUpdater:
         """How many changes each user who is no administrator has asked for in the minute `_minute`."""
 
     async def read(self) -> AuthTable:
-        """Returns the current table by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""
+        """Returns the users, roles and tokens by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""
         return (await self._peers.read_metadata()).auth
 
     def admit_own_change(self, caller: AdminCaller) -> None:

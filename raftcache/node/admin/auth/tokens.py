@@ -85,7 +85,7 @@ class TokenAdmin:
         return outcome, token, secret
 
     async def revoke(self, caller: AdminCaller, token_id: str) -> AuthChange:
-        """Revokes a token if it exists. Only to an administrator do the tokens of other users appear to exist."""
+        """Revokes a token if it exists. Unless the caller is an administrator, other users' tokens count as absent."""
         if not _TOKEN_ID.fullmatch(token_id):
             raise InvalidRequest(
                 "the id of a token has 12 hexadecimal digits; `raftcache auth token list` shows it",

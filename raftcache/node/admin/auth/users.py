@@ -157,8 +157,8 @@ def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
 
 
 def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple[str, ...]) -> None:
-    """Raises `Unavailable` if the user has got a password beyond those `known` before this call hashed its own, because
-    the same password could then be stored twice.
+    """Raises `Unavailable` if another call gave the user a password while `hashed` was computed, because the same
+    password could then be stored twice. `known` has the user's hashes from before, and `current` those of now.
     """
     if hashed and hashed not in current and not set(current) <= set(known):
         raise Unavailable("another call has changed this user's passwords meanwhile; try again")
