@@ -56,7 +56,9 @@ class NodeSecrets:
         self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the secrets' hashes. In a cluster, a repeated `init` signs in by password instead."""
+        """Gives the authorizer the secrets' hashes. Once the node is in a cluster, the bootstrap token is left out, and
+        a repeated `init` signs in by password.
+        """
         if self._node.cluster is not None:
             self._bootstrap_digest = ""
         self._authorizer.set_node_secrets([each for each in (self._admin_digest, self._bootstrap_digest) if each])
@@ -74,7 +76,7 @@ class LoopHashScheduler:
         self._loop.call_later(delay_ns / NS_PER_SECOND, callback)
 
     def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
-        """If `work` fails, as it may without memory, `done` gets None."""
+        """Runs `work` in the thread, and passes its result to `done`, or None if it fails, as it may without memory."""
         if not self._closed:
             future = self._loop.run_in_executor(self._thread, work)
             future.add_done_callback(lambda _: done(None if future.exception() else future.result()))
@@ -89,7 +91,7 @@ class AccessControl:
     """The access control of one running node: its `Authorizer`, and the background work that keeps it current."""
 
     def __init__(self, config: Config, node: Node, *, supervised: bool) -> None:
-        """It needs a running event loop, and must be built before the node's replicas are opened."""
+        """Must be called on a running event loop, before the node's replicas are opened."""
         clock = node.clock
         self._scheduler = LoopHashScheduler()
         self._audit_output = AuditOutput(config)

@@ -26,7 +26,9 @@ RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 
 
 class AddressBook:
-    """Lets a restarted node find its peers, and refuse one that runs on a stale copy of its data directory."""
+    """Lets a restarted node find its peers, and refuse one that runs on a stale copy of its data directory. The peers'
+    log positions change often, so they also go into a separate *progress file*.
+    """
 
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
         self.incarnations = data.incarnations()
@@ -51,13 +53,13 @@ class AddressBook:
         self._syncing = self._unsynced = False
         self._synced_ns = 0
         self._unwritten: set[NodeId] = set()
-        """The peers whose log position has advanced during the running sync."""
+        """The peers whose log position has advanced during the running sync of the progress file."""
 
     def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
-        """Records a peer's address, and saves the book if that is new or a peer has restarted.
+        """Records a peer's address, and saves the book if the address is new or a peer has restarted.
 
-        Addresses outside `members` are dropped, or the book would only grow. Their incarnations stay, so that a
-        restored copy of such a node is refused for good.
+        The addresses of nodes outside `members` are dropped, or the book would only grow. Their incarnation numbers
+        stay, so that a restored copy of such a node is refused for good.
         """
         if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
@@ -67,7 +69,7 @@ class AddressBook:
         self._save()
 
     def on_peer_progress(self, node: NodeId) -> None:
-        """Writes `last_seen[node]` to the progress file, at once or after the running sync."""
+        """Writes a peer's last seen log position to the progress file, at once or after the file's running sync."""
         if self._syncing:
             self._unwritten.add(node)
         else:

@@ -130,8 +130,8 @@ def build_listeners(
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
-    """Builds the gateway, and returns the listeners on the node's own addresses and those on the `shared` ones of its
-    host. Client connections may use file descriptors below `descriptors_max`.
+    """Builds the gateway, and returns two groups of listeners: those on the node's own addresses, and those on the
+    addresses `shared` by all nodes of its host. Client connections may use file descriptors below `descriptors_max`.
     """
     clock, tracer = node.clock, telemetry.tracer
     trace_limit = TokenBucket(burst=TRACED_REQUESTS_PER_SECOND_MAX, per_second=TRACED_REQUESTS_PER_SECOND_MAX)

@@ -18,7 +18,9 @@ from queue import SimpleQueue
 from raftcache.clock import NS_PER_SECOND, Clock
 
 THREADS_MAX = 3
-"""One worker thread each serves the log's sync, the next segment and the scrub, so that none waits for another."""
+"""The most worker threads. Syncing the log, preparing its next segment and scrubbing get one each, so that none waits
+for another.
+"""
 HANG_SECONDS_MAX = 10
 """How long a stopping node waits for disk I/O. Docker kills a stopping container after ten seconds."""
 

@@ -36,13 +36,15 @@ PATCH_FILE = "metadata.patch"
 PLAN_FILE = "init-plan.json"
 
 PATCH_BYTES_MAX = 16 << 10
-"""The largest patch, and the size up to which the metadata is always written whole. It is four pages, for which the
-syncs cost more than the bytes.
+"""The largest file of changes to the saved metadata, and the size up to which the metadata is always written whole. It
+is four disk pages, for which the syncs cost more than the bytes.
 """
 
 
 class DiskNodeFiles:
-    """Implements `NodeFiles` on an open data directory."""
+    """Implements `NodeFiles` on an open data directory. Large cluster metadata is saved as a *patch*: a file with the
+    changes since it was last written whole.
+    """
 
     def __init__(
         self, disk: Disk, data: DataDirectory, wal_config: WalConfig, fatal: Callable[[str], NoReturn]
@@ -91,11 +93,14 @@ class DiskNodeFiles:
         return True
 
     def load_plan(self) -> ClusterMetadata | None:
-        """Returns the saved plan, or None. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Returns the initial cluster metadata that `init` saved, or None. Raises: `Corruption`, `UnsupportedVersion`."""
         return self._load(PLAN_FILE)
 
     def save_plan(self, plan: ClusterMetadata) -> bool:
-        """Also raises `PreconditionFailed` while the directory holds the quarantined files of an earlier node."""
+        """Durably saves the initial cluster metadata. Returns False if the disk is full.
+
+        Raises: `PreconditionFailed` while the directory holds the quarantined files of an earlier node.
+        """
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
         if kept := quarantine.list_quarantined(self._disk, self._data.path):
             raise PreconditionFailed(
@@ -134,7 +139,9 @@ class DiskNodeFiles:
         self._data.require_level(level)
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """With `fresh`, any existing log and replica state are deleted first. Raises: what `Wal.open` raises."""
+        """Opens the write-ahead log. With `fresh`, any existing log and replica state are deleted first. Raises: what
+        `Wal.open` raises.
+        """
         if not fresh:
             wal = self._data.open_log(self._wal_config, fatal=self._fatal)
             # Delete what a crash left of removed replicas. If that fails, the next start tries again.
@@ -161,8 +168,8 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Returns whether the catalog has a majority without this node, or the metadata is unreadable. If not, starting
-    over as an empty node would make a transient disk fault permanent.
+    """Returns whether this node may start over as an empty node. It may if the catalog has a majority without it, or
+    its saved metadata is unreadable. Otherwise starting over would make a transient disk fault permanent.
     """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
@@ -172,7 +179,9 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
 
 
 def had_access_control_before_quarantine(disk: Disk, home: str) -> bool:
-    """Returns whether `home` has quarantined files that are unreadable, or whose cluster had access control on."""
+    """Returns whether an earlier node, whose files are quarantined in the data directory `home`, had access control on.
+    It also returns True if those files are unreadable.
+    """
     try:
         return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))
     except (Corruption, UnsupportedVersion, OSError):

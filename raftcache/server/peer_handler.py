@@ -107,8 +107,10 @@ class NodePeerHandler:
         self.book.tick()
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Marks the data directory as stale and ends the process, before it can vote or acknowledge anything more. The
-        report is ignored if this node has been working with a majority: then the peer `by` is the copy.
+        """Handles the report of the peer `by` that this node runs on a stale copy of its data directory. It marks the
+        directory as stale and ends the process, before it can vote or acknowledge anything more.
+
+        The report is ignored if this node has been working with a majority: then the peer is the copy.
         """
         boot_ids = self._data.boot_ids
         if boot_id in boot_ids.disowned:
@@ -123,10 +125,11 @@ class NodePeerHandler:
         self._fatal(reason)
 
     def _has_worked_with_majority(self, but: NodeId, least_ns: int) -> bool:
-        """Returns whether this node and the peers connected for `least_ns`, except `but`, form a majority.
+        """Returns whether this node and the peers that have been connected for at least `least_ns` form a majority. The
+        peer `but` does not count.
 
-        A cloned node that ran elsewhere and takes a dead node's place has seen the other clones. Without this check it
-        would make all healthy nodes exit.
+        A clone that ran elsewhere and takes a dead node's place has seen the other nodes' clones, and so reports the
+        originals as stale. Without this check it would make all healthy nodes exit.
         """
         local = self.node
         if local is None or local.engine is None:

@@ -170,7 +170,9 @@ class NodeProcess:
             await self._run()
 
     async def _run(self) -> None:
-        """Locks the data directory and serves. Raises: `_LogLost` if it is damaged and the node is replaceable."""
+        """Locks the data directory, and runs the node until it stops. Raises: `_LogLost` if the directory is damaged
+        and the node may start over empty.
+        """
         config = self._config
         data = DataDirectory.open(
             self._disk,
@@ -260,7 +262,9 @@ class NodeProcess:
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
-        """Returns this node's entry. `peer` is the bound address, with the real port even if the setting says 0."""
+        """Returns this node as the cluster metadata should list it. `peer` is the bound address of the peer port, with
+        the real port even if the setting says 0.
+        """
         listen, labels = self._config.listen, self._config.node
         return NodeMetadata(
             node,
@@ -497,7 +501,9 @@ class NodeProcess:
         *,
         shared: ListenerGroup,
     ) -> None:
-        """Leaves the shared ports, transfers the leaderships, and stops the listeners. The caller closes the rest."""
+        """Stops listening on the host's shared ports, transfers the leaderships, and stops the node's own client
+        listeners. The caller closes the other components.
+        """
         self._draining = True
         observer.event("node_draining")
         await shared.stop(LISTENER_GRACE_SECONDS)

@@ -21,7 +21,9 @@ POLL_SECONDS = 1.0
 
 
 class QuarantineGc:
-    """Deletes quarantined files once the cluster has replaced the node that they belonged to."""
+    """Deletes quarantined files, which a node set aside when it started over with a new id, once the cluster has
+    replaced the old node.
+    """
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk

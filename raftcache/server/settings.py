@@ -17,8 +17,8 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes when its free
     memory falls below a threshold, so full buffers must leave that much free, or it would refuse them for ever.
 
-    Only values at their default shrink, and a memtable that could never fill; none goes below what `config.validation`
-    requires. A request in flight takes about three times its size.
+    Only settings at their default shrink, except that a memtable too large ever to fill always does. None goes below
+    what `config.validation` requires. A request in flight takes about three times its size.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:

@@ -56,7 +56,9 @@ SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
-    """Returns the delay before a node's next restart, which doubles unless the node has served steadily."""
+    """Returns the seconds to wait before a node's next restart. The last delay doubles, up to a limit, unless the node
+    has served for `STEADY_SECONDS`.
+    """
     if served_seconds >= STEADY_SECONDS:
         return BACKOFF_SECONDS_MIN
     return min(max(2 * last_seconds, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
@@ -89,7 +91,9 @@ class _SupervisedNode:
     number: int
     name: str
     pid: int | None = None
-    """Invariant: it is set only until the process is reaped, so a signal never hits another process."""
+    """The id of the node's process. Invariant: it is set only until the process is reaped, so a signal never hits
+    another process.
+    """
     listening_since_ns: int | None = None
     socket_address: bytes = b""
     """The address of the Unix socket on which the node's process serves its supervisor."""

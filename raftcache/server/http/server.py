@@ -102,7 +102,7 @@ class AdminHttpServer:
         self.connections: dict[HttpConnection, None] = {}
         """The open connections, least recently used first."""
         self._anonymous: FairQueue[HttpConnection] = FairQueue()
-        """Those of them that have not signed in, by remote host."""
+        """The open connections that have not signed in, grouped by remote host."""
         self.new_protocol: Callable[[], asyncio.Protocol] | None = None
         """Creates the application's protocol for one connection. It is None until the application is loaded."""
         self.certificates = certificates
@@ -183,7 +183,7 @@ class AdminHttpServer:
             connection.abort()
 
     def mark_used(self, connection: "HttpConnection") -> None:
-        """Registers `connection` as the most recently used. Beyond the limit it closes another one."""
+        """Registers `connection` as the most recently used. If there are then too many connections, it closes another."""
         self.forget(connection)
         if len(self.connections) >= self._connections_max:
             is_crowded = len(self._anonymous) > self._connections_max // 4
@@ -193,7 +193,7 @@ class AdminHttpServer:
             self._anonymous.add(connection, connection.host)
 
     def forget(self, connection: "HttpConnection") -> None:
-        """Stops counting `connection` against the limit."""
+        """Stops counting `connection` against the limit on open connections."""
         self.connections.pop(connection, None)
         self._anonymous.discard(connection)
 
@@ -328,7 +328,9 @@ class HttpConnection(asyncio.Protocol):
     # --- Ours ---
 
     def _pass_on(self) -> None:
-        """Gives the application the new bytes of the current request, or refuses one that it must not get."""
+        """Gives the application the new bytes of the current request. It refuses a request that is too large, or that
+        aiohttp would mishandle.
+        """
         if not self.is_open() or self.server.new_protocol is None:
             return
         head, end, _ = self._buffer[:HEAD_BYTES_MAX].partition(_END_OF_HEAD)

@@ -101,7 +101,9 @@ class _SupervisorPages:
         return web.Response(status=307, text=f"see {location}\n", headers={hdrs.LOCATION: location})
 
     async def _ask_nodes(self, request: web.Request, path: str) -> dict[str, _NodeResponse]:
-        """Fetches `path` from all listening nodes as the caller of `request`, and returns the responses by name."""
+        """Fetches `path` from all listening nodes on behalf of the caller of `request`. Returns the responses by node
+        name.
+        """
         headers = {CALLER_HEADER: json.dumps(caller_of(request))}
         if authorization := request.headers.get(hdrs.AUTHORIZATION):
             # No valid credentials have other characters, and a header cannot be sent with all of them.

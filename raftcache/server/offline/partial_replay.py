@@ -132,8 +132,10 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
 
 class _PartialReplay:
-    """Replays the certain commands, and tracks which keys are lost. It applies each command as an entry of its own, so
-    the state machine's index runs ahead of the log's.
+    """Replays the log on a state that lacks some records. It executes a command only if it is *certain*: sure to have
+    the same outcome as on the replicas. Keys that other commands may have written are deleted, and count as *lost*.
+
+    It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
     """
 
     def __init__(self, machine: StateMachine, state: SalvagedState, closed: SlotOwnership | None) -> None:
@@ -147,7 +149,7 @@ class _PartialReplay:
         self._state = state
         self._incomplete_slots = set(state.loss.slots)
         self._rewritten: set[bytes] = set()
-        """The stored keys that a put without conditions has made known again."""
+        """The stored keys whose true value is known again, because a put without conditions has overwritten them."""
         self._lost_sessions: set[int] = set()
         self._skipped_stamps: set[tuple[int, int]] = set()
         """The session and sequence number of each command that was not executed. Its retries are uncertain too."""
@@ -274,13 +276,15 @@ class _PartialReplay:
 
 
 def _whole_key(record_key: bytes, record: bytes) -> bytes:
-    """Returns `record_key` with the whole key of its record in place of the stored key, which differs if it is long."""
+    """Returns `record_key` with the whole key from `record` in it. Only a long key differs, because it is stored
+    shortened.
+    """
     return record_key[:DATA_PREFIX_BYTES] + decode_record(record_key, record).key
 
 
 def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
-    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have
-    expired. A long key is returned whole; `table` has it if the operation names only its folded form.
+    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have expired. A
+    long key is returned whole; it is looked up in `table` if the operation has only its shortened form.
     """
     if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage)):
         return []

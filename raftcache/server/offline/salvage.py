@@ -66,9 +66,13 @@ from raftcache.storage.lmdb.records import LmdbRecords
 COMMIT_EVERY_BYTES = 32 << 20
 """The most bytes of salvaged records that are held in memory before they are committed to the new database."""
 COMBINATIONS_MAX = 20_000
-"""The most sets of records that are tried for one slot. That takes 10 ms, and one matches by chance once in 10^15."""
+"""The most sets of candidate records that are tried to match one slot's stored sum of checksums. That takes 10 ms, and
+one matches by chance once in 10^15.
+"""
 UNLISTED_SLOTS = -1
-"""The stand-in slot under which all slots whose stored sums are lost are checked against the shard's total."""
+"""A stand-in slot number for all slots whose stored key counts and checksum sums are lost. They are checked together
+against the shard's totals.
+"""
 
 KeyGap = tuple[bytes, bytes | None]
 """A key range in which damage may hide records, given as the stored keys of the intact records before and after it. b""
@@ -140,7 +144,9 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
 
 
 class _CheckpointSalvage:
-    """An unfinished copy of a possibly damaged checkpoint."""
+    """An unfinished copy of a possibly damaged checkpoint. The checkpoint stores each slot's key count and sum of
+    checksums, and a slot *adds up* if its copied records match both.
+    """
 
     def __init__(self, state: StateFile, records: LmdbRecords) -> None:
         self._root, self._checkpoint = state.root, state.checkpoint
@@ -176,7 +182,9 @@ class _CheckpointSalvage:
         self._read_sums()
 
     def _read_sums(self) -> None:
-        """Sets `_expected` from the hash records, or from the manifest's totals alone if the two disagree."""
+        """Loads each slot's expected key count and checksum sum into `_expected`. If they contradict the manifest's
+        totals, only the totals are used.
+        """
         stored, checkpoint = StateHash.load(self._records), self._checkpoint
         lost_pages = {page for page in range(SLOT_COUNT // PAGE_SLOTS) if self._is_missing(page_key(page))}
         totals = checkpoint.record_count, int(checkpoint.state_hash, 16)
@@ -307,7 +315,7 @@ class _CheckpointSalvage:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns the entry of `_expected` under which `slot` is checked."""
+        """Returns `slot` if its expected key count and checksum sum are known, and otherwise `UNLISTED_SLOTS`."""
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:
@@ -350,7 +358,8 @@ def is_leased(key: bytes, record: bytes) -> bool:
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:
-    """Writes the session limits and namespaces that the cluster's `metadata` gives a shard to `records`.
+    """Writes substitutes for a shard's lost session limits and namespaces to `records`, taken from the cluster's
+    `metadata`.
 
     A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
     """

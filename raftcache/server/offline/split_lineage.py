@@ -24,13 +24,15 @@ from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 
 
 class SlotClaims:
-    """Tracks which slots no shard supplies yet. Shards must claim newest first, so that children precede parents."""
+    """Decides from which shard each slot is recovered: the first that claims it. Shards must claim newest first, so
+    that children precede parents.
+    """
 
     def __init__(self, metadata: ClusterMetadata) -> None:
         self._metadata = metadata
         self._free = set(range(SLOT_COUNT))
         self._never_opened: set[ShardId] = set()
-        """The new shards of which it is proven that they have accepted no write."""
+        """The children of splits that are proven to have accepted no write."""
 
     def unclaimed(self, ranges: SlotRanges = ((0, SLOT_COUNT),)) -> SlotRanges:
         """Returns the part of `ranges`, by default of all slots, that no shard has claimed."""
@@ -47,7 +49,9 @@ class SlotClaims:
         return ranges
 
     def outdated(self, ownership: SlotOwnership, supplied: SlotRanges) -> SlotRanges:
-        """Returns the slots `supplied` by a parent that may lack writes, because their child is lost."""
+        """Returns the slots in `supplied` that may lack the writes since a split, because their child is lost.
+        `supplied` are the slots that are recovered from the shard of `ownership`.
+        """
         if ownership.phase is ShardPhase.CLOSED:
             ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at
             halves = [(first, (lo, at)), (first + 1, (at, hi))]

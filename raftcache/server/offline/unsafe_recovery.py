@@ -233,9 +233,10 @@ def _keys_in(records: Records, slots: SlotRanges) -> int:
 def _rebuild_shard(
     shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata
 ) -> Iterator[tuple[RecoveredShard, Records | None]]:
-    """Rebuilds one shard in a temporary directory, from the checkpoint that saves most and the log entries after it.
+    """Rebuilds one shard in a temporary directory, from the checkpoint that loses the least data and the log entries
+    after it.
 
-    Yields the outcome and the records, which are None if no survivor has a checkpoint.
+    Yields the outcome and the records, which are None if no surviving replica has a checkpoint.
     """
     states = [state for remains in replicas for state in remains.states]
     states.sort(key=lambda state: (bool(state.refused), -state.checkpoint.index))

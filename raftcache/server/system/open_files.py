@@ -36,7 +36,9 @@ def raise_limit() -> int:
 
 
 def open_states_max(limit: int) -> int:
-    """Returns how many LMDB states may be open at once, even if clients use their whole share of `limit`."""
+    """Returns how many replicas' LMDB databases may be open at once. They fit into `limit` file descriptors even if
+    clients use their whole share.
+    """
     return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 
 

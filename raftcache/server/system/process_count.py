@@ -68,7 +68,9 @@ def joined_nodes(data_dir: str) -> list[int]:
 
 
 def _has_joined(path: str) -> bool:
-    """Returns whether the node in `path` belongs to a cluster. Without a readable identity, a log proves that."""
+    """Returns whether the node in `path` belongs to a cluster. If its identity file is unreadable, having a write-ahead
+    log counts as proof.
+    """
     try:
         return read_identity(OsDisk(), path).cluster != NO_CLUSTER
     except (OSError, RaftCacheError):

@@ -27,7 +27,9 @@ class NodeTls:
 
 
 def tls_files(tls: TlsSection) -> dict[str, TlsFiles]:
-    """Returns the files of each port that has TLS. Only a port that asks for certificates has an authority."""
+    """Returns the TLS files of each port that has TLS, by the port's name. The CA file is included only if the port
+    asks for client certificates.
+    """
     return {
         port: TlsFiles(Path(own.cert), Path(own.key), Path(own.ca) if own.ca and own.client_auth != OFF else None)
         for port in PORTS

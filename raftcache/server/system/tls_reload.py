@@ -63,7 +63,9 @@ class CertificateReloader:
         self.admin_context = _ReloadedContext(ssl.PROTOCOL_TLS_SERVER) if "admin" in self._files else None
         """The TLS context for the admin port's server, which follows reloads by itself; None for plain HTTP."""
         self.expiries: dict[str, CertificateExpiry] = {}
-        """The certificate that expires first on each port. `client` also stands for the Redis ports that have its files."""
+        """The certificate that expires first on each port, by the port's name. A Redis port is left out if it uses the
+        same files as `client`.
+        """
         self._settings = tls
         self._clock = clock
         self._report: ReportEvent = ignore_report

@@ -39,7 +39,9 @@ class ConsoleAccess:
         self._client_port_has_tls = bool(tls_of(config.tls, "client").cert)
 
     def allows_host(self, request: web.Request) -> bool:
-        """Returns whether the Host header is an IP address or a known name. Tunnels change ports, so any will do."""
+        """Returns whether the Host header is an IP address or a known name. Its port is ignored, because tunnels change
+        ports.
+        """
         name = _host_name(request.headers.get(hdrs.HOST, ""))
         try:
             ipaddress.ip_address(name)
@@ -48,7 +50,9 @@ class ConsoleAccess:
         return True
 
     def shows_key_name(self, request: web.Request, namespace: str, key: bytes) -> bool:
-        """Returns whether the caller may read a hot key, and `console.key_names` lets it see the name."""
+        """Returns whether the caller may see the name of `key`. It must have the right to read the key, and the setting
+        `console.key_names` must allow it.
+        """
         permissions = self._access.permissions(request)
         if permissions is None or not permissions.in_namespace(namespace).readable.contains(key):
             return False

@@ -97,7 +97,9 @@ class KeyBrowser:
         return _key_document(preview.summary) | part
 
     def _readable_ranges(self, login: Login, namespace: str, prefix: bytes) -> list[KeyRange]:
-        """Returns the ascending readable ranges of keys with `prefix`. Raises: `PermissionDenied` if there are none."""
+        """Returns the ranges of keys with `prefix` that the user may read, ascending. Raises: `PermissionDenied` if
+        there are none.
+        """
         readable = self._authorizer.permissions(login, _ACTION).in_namespace(namespace).readable
         if ranges := readable.intersect(prefix, prefix_end(prefix)):
             return ranges

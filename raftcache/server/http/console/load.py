@@ -117,7 +117,9 @@ class LoadRecorder:
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
     def _rates(self, seconds: float) -> dict[str, float]:
-        """Returns the rates per second since the previous call, which was `seconds` ago."""
+        """Returns the operations, errors, hits, misses, evictions and expirations per second, by name. They cover the
+        `seconds` since the previous call.
+        """
         counts = dict.fromkeys(_ACTIVITIES, 0)
         activity = self._node.env.activity.by_namespace
         # Reads of the cluster metadata are counted too, in a namespace that is not listed.
@@ -175,7 +177,7 @@ class LoadRecorder:
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
     def _report(self, with_details: bool) -> NodeLoad:
-        """Serves `NODE_LOAD`."""
+        """Returns this node's load for the RPC `NODE_LOAD`. `with_details` adds what only the console shows."""
         if not with_details:
             return replace(self._latest, hot_keys=[])
         return replace(
