@@ -341,7 +341,7 @@ def test_repaired_replicas_elect_a_leader() -> None:
     for shell in cluster.shells:
         shell.compact()
     for number in (2, 3):
-        cluster[number].lose_state(knows_members=True)
+        cluster[number].lose_state()
         assert cluster[number].raft.configuration == Configuration()
         cluster.tick(ELECTION_TICKS)
     cluster.assert_converged()
@@ -359,7 +359,7 @@ def test_repaired_replica_keeps_the_change_after_the_snapshot() -> None:
     cluster[2].compact()
     cluster.add(4)
     cluster.change(1, ConfigurationChange(add_learners=ids(4)))
-    cluster[2].lose_state(knows_members=True)
+    cluster[2].lose_state()
     cluster.tick(ELECTION_TICKS)
     assert cluster[2].raft.configuration == cluster[1].raft.configuration
     assert cluster[2].raft.configuration.learners == ids(4)
