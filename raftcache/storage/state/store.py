@@ -282,7 +282,9 @@ class StateStore:
     def reusable_bytes(self) -> int:
         """Returns about how many bytes the database can store in its free pages, without taking more disk space.
 
-        It is 0 while a copy or a verification retains a commit, which may keep any of them. Raises: `StateLost`.
+        It is 0 while the database is being copied or verified, because those readers may still need the free pages.
+
+        Raises: `StateLost`.
         """
         if self._records is None or self._tasks.readers:
             return 0
