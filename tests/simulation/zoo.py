@@ -474,8 +474,8 @@ def segment_not_vacated(patch: Patches) -> None:
 
 @_bug("the second copy of the hard state is never read", "one file for term and vote", "damaged hard state")
 def one_hard_state_copy(patch: Patches) -> None:
-    def load(disk: Any, path: str, copy: int, *, cluster: Any, node: Any) -> Any:
-        return None if copy else original(disk, path, copy, cluster=cluster, node=node)
+    def load(disk: Any, path: str, mirror: int, *, cluster: Any, node: Any) -> Any:
+        return None if mirror else original(disk, path, mirror, cluster=cluster, node=node)
 
     original = patch.set(hard_state, "_load", load)
 

@@ -361,7 +361,7 @@ def test_a_fence_of_release_0_3_holds_in_every_namespace() -> None:
 def test_a_new_leased_key_has_no_ttl_to_keep() -> None:
     """A put that keeps the TTL does not give it the namespace's default."""
     shard = LeasingShard()
-    shard.allot(QuotaShare(Namespace(16, "cache", default_ttl_ms=5)))
+    shard.allocate(QuotaShare(Namespace(16, "cache", default_ttl_ms=5)))
     lease = shard.ask(Lock(b"t", 100)).claim
     shard.run(Put(b"t", b"", ttl_kind=TtlKind.KEEP, lease=lease, namespace=16))
     shard.pass_time(50)
