@@ -153,7 +153,7 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
-        """Sends `page` to the groups whose revision lies in it, and advances them to its end."""
+        """Sends `page` to each cursor group whose next revision it covers, and moves that group past the page."""
         for revision in [revision for revision in self._groups if page.after <= revision < page.through]:
             group = self._groups.pop(revision)
             for filter_groups, changes in group.changes_by_prefix(page.changes):

@@ -396,7 +396,7 @@ class BlockedClients:
         return self._feeds[shard]
 
     def back_off(self, blocked: _BlockedCommand) -> None:
-        """Makes a command that could not run wait for a wake-up again, after `RETRY_DELAY_SECONDS`."""
+        """Pauses a failed command for `RETRY_DELAY_SECONDS`, and then registers it for wake-ups again."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
         self._backing_off.append(blocked)

@@ -194,7 +194,7 @@ class Speculator:
 
 
 def _abort(request: list[bytes]) -> list[bytes]:
-    """Aborts a speculative run that makes a request to the node, which it must not."""
+    """Aborts the script, because a speculative run must not send requests to the node."""
     return []
 
 
