@@ -19,6 +19,7 @@
 - `dev`: a development cluster on this machine.
 - `losses`: says how much data or failure tolerance a change would cost.
 - `terminal`: tables, colour, line width and redrawing.
+- `signals`: lets Ctrl-C and SIGTERM end a command cleanly.
 - `toolkit`: what all commands share: options, connections, output and exit codes.
 
 Rules of this package:

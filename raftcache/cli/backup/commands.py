@@ -11,8 +11,9 @@ import click
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import YEAR_MS
 from raftcache.cli.backup.interval import report_interval
+from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.exits import CliError, ExitCode, interrupt_on_termination
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, show, write_json
 from raftcache.clock import SystemClock

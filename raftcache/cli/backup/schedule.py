@@ -9,13 +9,13 @@ Rules of this file:
 - No failure of the cluster or the store ends it. It tries again, and the cluster raises the alert if that takes too long.
 """
 
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.backup.retention import BackupSeries, try_delete
 from raftcache.cli.backup.save import report_success, save_backup
+from raftcache.cli.signals import sleep
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target
@@ -75,13 +75,13 @@ class BackupScheduler:
                 archive, manifest = self.back_up()
             except (CliError, RaftCacheError, ArchiveError) as error:
                 note(f"the backup has failed, and is tried again in {retry_seconds:.0f} s: {error}")
-                time.sleep(retry_seconds)
+                sleep(retry_seconds)
                 retry_seconds = min(2 * retry_seconds, RETRY_SECONDS_MAX)
                 continue
             yield archive, manifest
             retry_seconds, period = RETRY_SECONDS_MIN, self._schedule.period_of(manifest.started_ms)
             while (now_ms := self._clock.wall_ms()) in period:
-                time.sleep(min((period.stop - now_ms) / 1000, CLOCK_CHECK_SECONDS))
+                sleep(min((period.stop - now_ms) / 1000, CLOCK_CHECK_SECONDS))
 
     def back_up(self) -> tuple[BackupArchive, BackupManifest]:
         """Makes sure that the current period has a verified backup, and returns it. A new backup that is damaged is

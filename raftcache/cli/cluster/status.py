@@ -1,13 +1,13 @@
 """`raftcache status`: shows the whole cluster, with an exit code that monitoring can use."""
 
 import sys
-import time
 from collections.abc import Callable
 
 import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import status_document, status_text, without_closed_shards
+from raftcache.cli.signals import sleep
 from raftcache.cli.terminal import redraw
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -51,7 +51,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
             note(f"raftcache: {failure.message}")
         else:
             _print_status(cluster, output, redraw)
-        time.sleep(interval)
+        sleep(interval)
 
 
 def _fetch_cluster(target: Target) -> admin_pb2.GetClusterResponse:

@@ -1,11 +1,11 @@
 """`raftcache lease`: grants, renews, shows and revokes leases."""
 
 import re
-import time
 from contextlib import suppress
 
 import click
 
+from raftcache.cli.signals import sleep
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
@@ -80,7 +80,7 @@ def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
         while not once:
             with suppress(AmbiguousResult, DeadlineExceeded):
                 client.keep_alive(number)
-                time.sleep(ttl / RENEWALS_PER_TTL)
+                sleep(ttl / RENEWALS_PER_TTL)
 
 
 @lease.command("show")

@@ -6,9 +6,7 @@ Rules of this file:
 - A `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
 """
 
-import signal
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from enum import IntEnum
 
 import click
@@ -58,18 +56,3 @@ class EndpointsFailed(CliError):
     def __init__(self, message: str, causes: Sequence[Exception], *, hint: str = "") -> None:
         super().__init__(message, code=ExitCode.UNAVAILABLE, hint=hint)
         self.causes = causes
-
-
-@contextmanager
-def interrupt_on_termination() -> Iterator[None]:
-    """Lets SIGTERM and SIGHUP raise `KeyboardInterrupt` in the `with` block, as Ctrl-C does, so that a command can clean
-    up. A signal that is ignored, as under nohup, stays ignored.
-    """
-    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
-    for number in fatal:
-        signal.signal(number, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)

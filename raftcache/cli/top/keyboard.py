@@ -3,10 +3,9 @@
 import os
 import select
 import sys
-import time
 
+from raftcache.cli.signals import interrupt_on_termination, short_timeouts, sleep
 from raftcache.cli.terminal import terminal_size
-from raftcache.cli.toolkit.exits import interrupt_on_termination
 
 
 def wait_for_quit(seconds: float) -> bool:
@@ -14,7 +13,7 @@ def wait_for_quit(seconds: float) -> bool:
     the command runs in the foreground of a terminal.
     """
     if not _has_keyboard():
-        time.sleep(seconds)
+        sleep(seconds)
         return False
     import termios
     import tty
@@ -24,7 +23,8 @@ def wait_for_quit(seconds: float) -> bool:
     with interrupt_on_termination():
         try:
             tty.setcbreak(keyboard, termios.TCSANOW)  # This keeps what was typed since the last wait.
-            return bool(select.select([keyboard], [], [], seconds)[0]) and b"q" in os.read(keyboard, 1024)
+            pressed = any(select.select([keyboard], [], [], timeout)[0] for timeout in short_timeouts(seconds))
+            return pressed and b"q" in os.read(keyboard, 1024)
         finally:
             termios.tcsetattr(keyboard, termios.TCSANOW, mode)
 

@@ -2,7 +2,7 @@
 
 import click
 
-from raftcache.cli.toolkit.exits import interrupt_on_termination
+from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import Decorated, output_option, show
 from raftcache.cli.upgrade.plan import RollingPlan

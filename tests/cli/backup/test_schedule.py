@@ -41,7 +41,7 @@ class ScheduledCluster:
         for name, replacement in {
             "AdminClient": lambda _: nullcontext(SimpleNamespace(cluster=lambda: self)),
             "SystemClock": lambda: SimpleNamespace(wall_ms=lambda: self.now_ms),
-            "time": SimpleNamespace(sleep=self.sleep),
+            "sleep": self.sleep,
             "save_backup": self.save,
             "report_interval": lambda *_: None,
             "report_success": lambda _, manifest: self.reported_hours.append(manifest.started_ms // HOUR),
@@ -274,7 +274,7 @@ def test_a_lower_keep_needs_yes(
     nightly: ScheduledCluster, run: Run, monkeypatch: pytest.MonkeyPatch, options: list[str], expected: int
 ) -> None:
     """Without it the scheduler still saves, and neither new backups nor restarts change the number that it keeps."""
-    monkeypatch.setattr(schedule.time, "sleep", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(schedule, "sleep", Mock(side_effect=KeyboardInterrupt))
     command = ("backup", "schedule", str(nightly.location), "--endpoints=127.0.0.1:1")
     for _ in range(4):
         run(*command)

@@ -164,7 +164,7 @@ def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, mon
         if len(naps) == 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftcache.cli.cluster.status.time.sleep", nap)
+    monkeypatch.setattr("raftcache.cli.cluster.status.sleep", nap)
     result = run("status", "--watch", "--interval", "7s", "--endpoint", admin.address)
     assert ([7.0, 7.0], ExitCode.INTERRUPTED) == (naps, result.exit_code)
     assert "does not belong to a cluster yet" in result.stderr

@@ -2,6 +2,7 @@
 
 import os
 import pty
+import select
 import subprocess
 import termios
 from collections.abc import Iterator
@@ -31,6 +32,9 @@ def read_screen(terminal: int, until: str | None = None) -> str:
     """Returns what the program writes until it ends, or has written the text `until`."""
     written = b""
     with suppress(OSError):  # Linux reports the end of the program as EIO.
-        while (until is None or until.encode() not in written) and (more := os.read(terminal, 65536)):
+        while until is None or until.encode() not in written:
+            assert select.select([terminal], [], [], 120)[0], f"the program is silent after {written!r}"
+            if not (more := os.read(terminal, 65536)):
+                break
             written += more
     return written.decode(errors="replace").replace("\r\n", "\n")

@@ -1,0 +1,45 @@
+"""Lets Ctrl-C and SIGTERM end a command cleanly, also during a long wait.
+
+Python runs a signal's handler between two bytecodes. A signal does not interrupt a blocking system call if it arrives
+just before the call, or on another thread, such as one of grpcio. So a wait here consists of many short calls.
+"""
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftcache.clock import NS_PER_SECOND, SystemClock
+
+TIMEOUT_SECONDS_MAX = 0.5
+"""The longest system call, and so the longest delay of a signal."""
+
+
+@contextmanager
+def interrupt_on_termination() -> Iterator[None]:
+    """Lets SIGTERM and SIGHUP raise `KeyboardInterrupt` in the `with` block, as Ctrl-C does, so that a command can clean
+    up. A signal that is ignored, as under nohup, stays ignored.
+    """
+    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def short_timeouts(seconds: float) -> Iterator[float]:
+    """Yields the timeout for the next blocking call, until `seconds` have passed."""
+    clock = SystemClock()
+    deadline_ns = clock.monotonic_ns() + seconds * NS_PER_SECOND
+    while seconds > 0:
+        yield min(seconds, TIMEOUT_SECONDS_MAX)
+        seconds = (deadline_ns - clock.monotonic_ns()) / NS_PER_SECOND
+
+
+def sleep(seconds: float) -> None:
+    """Waits like `time.sleep`."""
+    for timeout in short_timeouts(seconds):
+        time.sleep(timeout)
