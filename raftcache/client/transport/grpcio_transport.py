@@ -5,6 +5,7 @@ Rules of this file:
   no response, the call itself is never sent, and certainly has no effect.
 - If grpcio fails to connect, the call goes to the client's own HTTP/2. That says which certificate or port is wrong,
   where grpcio says "Socket closed". It also supports Ed25519 and P-521 keys, which grpcio does not.
+- So does a call whose TLS files include a pipe, because each channel would read it again.
 
 Caveat: grpcio starts threads that do not survive `os.fork`. Starting a program with `subprocess` is safe.
 """
@@ -110,8 +111,10 @@ class GrpcioTransport:
         """Opens a channel to `endpoint`, sends a health check, and returns the check's failure, if any. The channel is
         kept if the node responds, even with an error.
         """
-        self._channels[endpoint] = _new_channel(endpoint, self._tls)
-        check: Any = self._channels[endpoint].unary_unary(HEALTH_CHECK)
+        if (channel := _new_channel(endpoint, self._tls)) is None:
+            return None
+        self._channels[endpoint] = channel
+        check: Any = channel.unary_unary(HEALTH_CHECK)
         try:
             check(b"", timeout=seconds)
         except grpc.RpcError as error:
@@ -148,14 +151,22 @@ def failure_from_call(endpoint: str, call: Any) -> CallFailure:
     return failure_from_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")
 
 
-def _new_channel(endpoint: str, tls: Tls | None) -> grpc.Channel:
-    """Returns a channel that has not connected yet. Raises: `ConfigError` if the TLS files cannot be used."""
+def _new_channel(endpoint: str, tls: Tls | None) -> grpc.Channel | None:
+    """Returns a channel that has not connected yet, or None if a TLS file is not a regular file or was just emptied.
+
+    Raises: `ConfigError` if the TLS files cannot be used.
+    """
     # Without a scheme, grpcio would take a host named `unix` for one.
     target = f"dns:///{quote(endpoint, safe=':[]')}"
     if tls is None:
         return grpc.insecure_channel(target, OPTIONS)
+    paths = [Path(path).expanduser() if path else None for path in (tls.ca, tls.cert, tls.key)]
+    if not all(os.path.isfile(path) for path in paths if path):
+        return None
     context = client_context(tls)  # grpcio would accept files that it cannot use, and fail at every connection.
-    ca, cert, key = (Path(path).expanduser().read_bytes() if path else None for path in (tls.ca, tls.cert, tls.key))
+    ca, cert, key = (path.read_bytes() if path else None for path in paths)
+    if b"" in (ca, cert, key):
+        return None  # grpcio aborts the process if it gets an empty key.
     if ca is None:
         # Trust the system's authorities. If it lists none, invalid text keeps grpcio from using a list of its own.
         ca = "".join(map(ssl.DER_cert_to_PEM_cert, context.get_ca_certs(binary_form=True))).encode() or b"none"

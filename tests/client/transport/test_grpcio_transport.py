@@ -1,6 +1,7 @@
 """The transport of the admin commands: grpcio carries the calls, and a failure says why and whether the call was sent."""
 
 import asyncio
+import os
 import socket
 import ssl
 from collections.abc import AsyncIterator
@@ -16,6 +17,7 @@ from raftcache.client import Tls
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.transport import grpcio_transport
 from raftcache.client.transport.grpcio_transport import GrpcioTransport
+from raftcache.client.transport.http2.tls import client_context
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.net.http2.errors import REFUSED_STREAM
 from raftcache.net.http2.stream import Http2Stream
@@ -114,6 +116,31 @@ async def test_keys_that_grpcio_lacks_still_work(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(ec, "SECP256R1", ec.SECP521R1)
     async with tls_node(tmp_path) as (node, tls):
         assert OK_BODY == await send(call(node.endpoint), tls)
+
+
+@pytest.mark.parametrize("name", ["ca", "cert", "key"])
+async def test_a_tls_file_may_be_a_pipe(tmp_path: Path, name: str) -> None:
+    """A shell's `--tls-key <(command)` keeps the key off the disk, and can be read only once."""
+    async with tls_node(tmp_path) as (node, tls):
+        reading, writing = os.pipe()
+        with os.fdopen(reading):
+            os.write(writing, await asyncio.to_thread(Path(getattr(tls, name)).read_bytes))
+            os.close(writing)
+            assert OK_BODY == await send(call(node.endpoint), replace(tls, **{name: f"/dev/fd/{reading}"}))
+
+
+async def test_a_key_that_is_being_rewritten_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The file is emptied just after it was checked. The library aborts the process if it gets an empty key."""
+
+    def check_and_empty(tls: Tls) -> ssl.SSLContext:
+        context = client_context(tls)
+        Path(str(tls.key)).write_bytes(b"")
+        return context
+
+    monkeypatch.setattr(grpcio_transport, "client_context", check_and_empty)
+    async with tls_node(tmp_path) as (node, tls):
+        with pytest.raises(ConfigError, match="its own key"):
+            await send(call(node.endpoint), tls)
 
 
 async def test_a_failure_to_connect_is_explained(tmp_path: Path) -> None:
