@@ -174,7 +174,7 @@ def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datet
     """
     certificate = check_files(files, now=now)
     try:
-        problem = why_not_a_node(certificate, node_names)
+        problem = why_not_a_node(certificate, node_names) or _why_not_a_client(certificate)
     except certificate_errors() as error:
         raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
     if problem:
@@ -190,6 +190,16 @@ def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datet
     # Peers reconnect seldom; tickets would only be more bytes in the first flight, and a way around a replaced authority.
     accept.num_tickets = 0
     return PeerTls(accept, dial, certificate.not_valid_after_utc)
+
+
+def _why_not_a_client(certificate: x509.Certificate) -> str:
+    """Returns a phrase that says why a node cannot dial other nodes with its `certificate`, or "" if it can."""
+    from cryptography import x509
+
+    usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    if x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH in usages:
+        return ""
+    return "a certificate for servers only (its extended key usage lacks clientAuth)"
 
 
 def load_client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:

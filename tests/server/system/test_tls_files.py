@@ -64,6 +64,14 @@ def test_only_the_chosen_field_names_the_user(tmp_path: Path, field: str, name: 
     assert (name,) == names_of(settings(tmp_path, user_field=field), ADA)
 
 
+def test_a_certificate_for_servers_only_is_refused_for_the_peer_port(tmp_path: Path) -> None:
+    """Public authorities issue such certificates. Other nodes would refuse every connection that this one opens."""
+    cert, key = AUTHORITY.issue("n1.nodes.test", usages=[x509.OID_SERVER_AUTH]).write(tmp_path / "web")
+    with pytest.raises(ConfigError, match="lacks clientAuth"):
+        load_node_tls(settings(tmp_path, cert=cert, key=key))
+    assert "client" in load_node_tls(settings(tmp_path, cert=f"{cert}, peer=off", key=key)).ports
+
+
 def test_a_nodes_certificate_is_no_user(tmp_path: Path) -> None:
     """With one authority for everything, neither this node nor another can sign in by its name (etcd CVE-2018-16886)."""
     tls = settings(tmp_path)
