@@ -353,6 +353,9 @@ def _check_per_port(setting: Setting, text: str) -> str:
     if setting.choices:
         for choice in [value or OFF for value in values.values()] or [text]:
             _check_choice(setting, choice)
+        # Exceptions alone read as if the other ports kept the file's value, which a flag or a variable replaces.
+        if ALL_PORTS not in values:
+            raise ValueError(f"must begin with the value for the other ports: {', '.join(setting.choices)}")
     return text
 
 

@@ -25,6 +25,9 @@ def parse_per_port(text: str) -> dict[str, str]:
 
     Raises: `ValueError` if a port has no value, or two.
     """
+    # A missing value may be an unset variable of a script, which must not switch TLS off.
+    if text.lstrip().startswith(","):
+        raise ValueError(f"has no value before its first comma; write one, or {OFF}")
     # Only a comma before `name=` separates values, so a path may contain commas.
     general, *exceptions = re.split(r"(?:^|,)\s*([\w-]+)\s*=", text)
     values = {ALL_PORTS: general.strip()} if general.strip() else {}
@@ -32,7 +35,6 @@ def parse_per_port(text: str) -> dict[str, str]:
         if port in values:
             raise ValueError(f"names the port {port} twice")
         if not value.strip():
-            # It may be an unset variable of a script, which must not switch TLS off.
             raise ValueError(f"has no value for the port {port}; write one, or {port}={OFF}")
         values[port] = value.strip()
     return {port: "" if value == OFF else value for port, value in values.items()}

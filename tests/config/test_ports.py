@@ -33,6 +33,10 @@ def test_an_exception_changes_only_its_port(text: str, expected: list[str]) -> N
         ("tls.client_auth", "required, peer=off", "names the port peer"),
         ("tls.client_auth", "off, admin=require", "did you mean required"),
         ("tls.client_auth", "admin=off, required", "is not one of"),
+        ("tls.cert", " , peer=a", "no value before its first comma"),
+        ("tls.client_auth", ", admin=off", "no value before its first comma"),
+        ("tls.client_auth", "admin=off", "must begin with the value for the other ports"),
+        ("tls.client_auth", "redis=required", "must begin with the value for the other ports"),
         ("tls.client_auth", "", "is not one of"),
     ],
 )

@@ -66,7 +66,7 @@ def test_the_defaults_break_no_rule() -> None:
         (TLS | {"tls.ca": ""}, "tls.ca"),
         (TLS | {"tls.ca": "peer=ca.pem", "tls.client_auth": "required"}, "tls.ca"),
         (TLS | {"tls.ca": "clients.pem, peer=ca.pem"}, "tls.ca"),
-        (TLS | {"tls.cert": "a.pem, admin=off", "tls.client_auth": "admin=required"}, "tls.client_auth"),
+        (TLS | {"tls.cert": "a.pem, admin=off", "tls.client_auth": "off, admin=required"}, "tls.client_auth"),
         (TLS | {"tls.cert": "peer=a.pem", "tls.client_auth": "required"}, "tls.client_auth"),
         (TLS | {"tls.client_auth": "optional", "grpc.server": "grpcio"}, "tls.client_auth"),
     ],
@@ -105,7 +105,7 @@ def test_a_port_beyond_loopback_is_not_open_to_strangers(port: str) -> None:
             load(flags=listen | opened)
         load(flags=listen | opened | {"auth.required": True})
         load(flags=listen | opened | {"tls.insecure": True})
-    load(flags=listen | {mode: f"{port}=required"})
+    load(flags=listen | {mode: f"off, {port}=required"})
 
 
 def test_passwords_without_tls_leave_no_way_around_them() -> None:
