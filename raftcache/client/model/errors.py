@@ -69,3 +69,7 @@ class ClientClosed(RaftCacheError):
 
     reason = "CLIENT_CLOSED"
     definite = True
+
+
+class InheritedCall(AmbiguousResult, ClientClosed):
+    """A forked child cannot continue a call of its parent, which may still complete it."""

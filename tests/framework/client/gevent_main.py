@@ -13,7 +13,7 @@ import sys  # noqa: E402
 
 import gevent  # noqa: E402
 
-from raftcache import Client, Tls  # noqa: E402
+from raftcache import AmbiguousResult, Client, Tls  # noqa: E402
 
 ENDPOINTS, KEY, *FILES = sys.argv[1:]
 GREENLETS = 20
@@ -50,7 +50,25 @@ def main() -> None:
             os._exit(0)
         assert 0 == os.waitpid(child, 0)[1]
         assert [b"%d" % (GREENLETS + 2 + number) for number in range(5)] == [next(watch).value for _ in range(5)]
+
+    fork_during_a_write(first)
     print("ok")
+
+
+def fork_during_a_write(client: Client) -> None:
+    """The parent completes the write, so the child must not learn that it had no effect."""
+    write = gevent.spawn(client.incr, f"{KEY}/forked")
+    while not write.gr_frame:
+        gevent.sleep(0)
+        if write.ready():  # The response came before the greenlet had to wait.
+            write = gevent.spawn(client.incr, f"{KEY}/forked")
+    child = os.fork()
+    if child == 0:
+        sys.stderr = io.StringIO()
+        write.join()
+        os._exit(0 if isinstance(write.exception, AmbiguousResult) and not write.exception.definite else 1)
+    assert write.get()
+    assert 0 == os.waitpid(child, 0)[1]
 
 
 if __name__ == "__main__":

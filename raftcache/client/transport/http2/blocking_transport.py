@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.flows.failure import attempt_timed_out
 from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
-from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.errors import ClientClosed, InheritedCall
 from raftcache.client.model.options import PING_AFTER_SECONDS, ClientOptions
 from raftcache.client.transport.http2.blocking_connection import BlockingConnection, poll_sockets
 from raftcache.client.transport.http2.blocking_pool import BlockingPool, PoolContext
@@ -52,7 +52,7 @@ class BlockingTransport:
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
         """Sends a call, and returns the response message or a `CallFailure`. `run` runs the flows of `call.recheck`.
 
-        Raises: `ConfigError` if the TLS files cannot be used; `ClientClosed` in a forked child.
+        Raises: `ConfigError` if the TLS files cannot be used; `InheritedCall` in a forked child.
         """
         now_ns = self._clock.monotonic_ns()
         pool = self._pool(call.endpoint)
@@ -113,11 +113,11 @@ class BlockingTransport:
     def _pool(self, endpoint: str) -> BlockingPool:
         """Returns the connection pool of `endpoint`, and creates it on first use.
 
-        Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed` in a forked child.
+        Raises: `ConfigError` if the TLS files cannot be loaded; `InheritedCall` in a forked child.
         """
         if self._process_id != os.getpid():
             # Greenlets survive a fork, and so do watches and pipelines.
-            raise ClientClosed("this was opened before a fork, and belongs to the parent process")
+            raise InheritedCall("this was opened before a fork, and belongs to the parent process")
         pool = self._pools.get(endpoint)
         if pool is None:
             if self._tls is not None and self._context.tls is None:
