@@ -47,6 +47,8 @@ class Exporter:
         Raises: `RaftCacheError`, `CliError`.
         """
         for group in groups:
+            if unknown := [entry.key for entry, _ in group if entry.type == "unknown"]:
+                raise CliError(f"{printable(unknown[0][:80])} has a type of a newer release: upgrade this program")
             reads = {entry.key: first_read(entry.key, entry.type) for entry, _ in group if entry.type != "string"}
             replies = dict(zip(reads, self.read(list(reads.values())) if reads else [], strict=True))
             for entry, at_ms in group:

@@ -570,8 +570,8 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
     return copy
 
 
-_ENTRY_TYPES: Final[tuple[EntryType, ...]] = ("string", "hash", "set", "list", "zset", "stream")
-"""The name of each protobuf `ValueType`, at the index of its number."""
+_ENTRY_TYPES: Final[dict[int, EntryType]] = {0: "string", 1: "hash", 2: "set", 3: "list", 4: "zset", 5: "stream"}
+"""The name of each protobuf `ValueType`, by its number."""
 
 
 def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
@@ -586,7 +586,7 @@ def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
         age,
         left,
         message.lease,
-        _ENTRY_TYPES[message.type],
+        _ENTRY_TYPES.get(message.type, "unknown"),
     )
 
 

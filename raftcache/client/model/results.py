@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
     V_co = TypeVar("V_co")  # a default needs Python 3.13; only type checkers read it
 
-EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream"]
+EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream", "unknown"]
 """What a key holds, in the words of Redis' TYPE."""
 
 
@@ -44,7 +44,7 @@ class Entry:
     """The id of the lease whose end deletes the key, or 0 if there is none."""
     type: EntryType = "string"
     """What the key holds: `string` for a plain value, or `hash`, `set`, `list`, `zset` or `stream` for a collection, whose
-    elements only Redis clients can read.
+    elements only Redis clients can read. A type of a newer release is `unknown`.
     """
 
 
