@@ -80,9 +80,7 @@ class EntryApplier:
                 position += len(command.keys)
                 continue
             operation, stamp = command.operation, command.stamp
-            if type(operation) is PutMany and stamp is None:
-                yield from self._apply_puts(operation, results)
-            elif isinstance(operation, (DeleteKeys, PutMany)):
+            if isinstance(operation, (DeleteKeys, PutMany)):
                 yield from self._apply_bulk(command, operation, index, position, results)
             elif stamp is not None:
                 results.append(self._execute_once(command, stamp, index, position))
@@ -187,10 +185,11 @@ class EntryApplier:
                 results.append(self._reply_to_retry(operation, stamp, admitted))
                 return
             session = admitted
-        if failure := self._executor.refusal(command):
-            results.append(failure)
-        elif isinstance(operation, PutMany):
+        if isinstance(operation, PutMany):
+            # Even a shard that is not open refuses each put by itself, because they may belong to several requests.
             yield from self._apply_puts(operation, results)
+        elif failure := self._executor.refusal(command):
+            results.append(failure)
         else:
             yield from self._apply_deletes(operation, results)
         if stamp is not None and session is not None:
