@@ -92,11 +92,6 @@ class StateMachine:
         wrote it.
         """
         state = AppliedState.load(records)
-        if not state.complete:
-            raise Corruption(
-                f"the state at index {state.applied_index} was flushed without its hashes and sessions: it served a "
-                f"running process only; discard it, and rebuild from checkpoint and log"
-            )
         checksums = RecordChecksums(count=state.record_count, state_hash=state.state_hash, revision=state.revision)
         self._records = Memtable(records, checksums)
         self.applied_index = state.applied_index
@@ -173,7 +168,6 @@ class StateMachine:
         StoredConfiguration(index, term, configuration).store(records)
         ShardUsage.of(0, count_usage(records)).store(records)
         AppliedState(
-            complete=True,
             applied_index=index,
             applied_term=term,
             revision=revision,
@@ -399,7 +393,6 @@ class StateMachine:
         ShardUsage.of(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
         state = AppliedState(
-            complete=True,
             applied_index=self.applied_index,
             applied_term=self.applied_term,
             revision=self._keys.revision,

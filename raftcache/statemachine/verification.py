@@ -103,9 +103,6 @@ def _compare(
     """Compares the stored metadata with the values recomputed from the records, and adds each mismatch to `found`."""
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
-    if not state.complete:
-        found.add(f"the state at index {state.applied_index} was flushed without its hashes and sessions")
-        return
     ownership = SlotOwnership.load(records)
     configuration = StoredConfiguration.load(records)
     if configuration.index > state.applied_index:

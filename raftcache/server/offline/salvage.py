@@ -294,7 +294,7 @@ class _CheckpointSalvage:
         if any(records.get(key) is None for key in (STATE_KEY, USAGE_KEY, OWNERSHIP_KEY, SESSIONS_KEY)):
             return None
         state = AppliedState.load(records)
-        is_current = state.complete and state.applied_index == self._checkpoint.index
+        is_current = state.applied_index == self._checkpoint.index
         return state if is_current and not self._lacks_namespaces else None
 
     def _has_sessions(self, state: AppliedState) -> bool:

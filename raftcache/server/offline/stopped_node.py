@@ -144,7 +144,7 @@ def search_states(path: str) -> list[StateFile]:
         found = [(AppliedState.decode(record), root) for root, record in file.roots_with(STATE_KEY)]
         # Of the pages on the way to one record, the highest is the root.
         depths = {state.applied_index: root.depth for state, root in sorted(found, key=lambda each: each[1].depth)}
-        whole = [(state, root) for state, root in found if state.complete and root.depth == depths[state.applied_index]]
+        whole = [(state, root) for state, root in found if root.depth == depths[state.applied_index]]
         states = []
         for state, root in sorted(whole, key=lambda each: -each[0].applied_index)[:SEARCHED_STATES_MAX]:
             members = file.look_up(root.page, CONFIGURATION_KEY)

@@ -93,8 +93,6 @@ class AppliedState(MetaRecord):
     It is deleted before a write-back and written last in a flush, so its presence marks the store as consistent.
     """
 
-    complete: bool
-    """Whether the hashes and sessions were flushed with this record. A state without them cannot be loaded."""
     applied_index: Unsigned[Index]
     applied_term: Unsigned[Term]
     revision: Unsigned[Revision]
@@ -106,7 +104,7 @@ class AppliedState(MetaRecord):
     """The number in the id of the newest session that the shard has opened; 0 before the first."""
     session_count: U64
     session_hash_bytes: _HashBytes = bytes(HASH_BYTES)
-    """The sum modulo 2^128 of the hashes of all session records. It is meaningless unless `complete` is set."""
+    """The sum modulo 2^128 of the hashes of all session records. A flush sets it after it has stored them."""
     metadata_hash: bytes
     """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
 

@@ -64,8 +64,6 @@ class Checkpoint(msgspec.Struct, frozen=True):
         Raises: `Corruption` if those records are damaged, or the state was not flushed completely.
         """
         state = AppliedState.load(records)
-        if not state.complete:
-            raise Corruption(f"the state at index {state.applied_index} was not flushed completely")
         return Checkpoint(
             format=format,
             root=root,
