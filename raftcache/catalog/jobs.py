@@ -223,6 +223,8 @@ class Job:
     """What an open job is waiting for, or why a job was cancelled or has failed."""
     retries: int = 0
     """How often the job has had to begin again. Only a split does that, with new shards each time."""
+    cancelled_by_operator: bool = False
+    """Whether an operator has cancelled the job, even if that came too late. The balancer does not repeat it soon."""
 
     @property
     def kind(self) -> str:

@@ -39,10 +39,6 @@ OPEN_JOBS_MAX: Final = 256
 """The maximum number of open jobs in a cluster. Every node holds all of them, at some 400 bytes each. All moves off one
 node are one job.
 """
-CANCELLED_BY_OPERATOR: Final = "cancelled by an operator"
-"""The note of a job that an operator has cancelled. The balancer recognizes it, and does not submit the same job
-again.
-"""
 REASON_CHARACTERS_MAX: Final = 300
 """The length to which a job's reason or note is cut before it is stored."""
 
@@ -284,14 +280,12 @@ def _describe_conflict(job: Job) -> str:
 # --- Cancelling ---------------------------------------------------------------------------------------------------
 
 
-def cancel_job(
-    metadata: ClusterMetadata, job_id: int, now_ms: int, why: str = CANCELLED_BY_OPERATOR
-) -> ClusterMetadata:
+def cancel_job(metadata: ClusterMetadata, job_id: int, now_ms: int, why: str | None = None) -> ClusterMetadata:
     """Returns the metadata with the job cancelled, or marked as cancelling while shards still have to undo their
     changes.
 
     The job's nodes are active again at once. Replicas that are voters on their new nodes already stay there. `why`
-    becomes the job's note.
+    is the reason if the cluster itself cancels the job, and None if an operator does.
 
     Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if the job has ended, or its current step cannot
     be undone.
@@ -317,12 +311,14 @@ def cancel_job(
         isinstance(spec, ReplicaChangeSpec)
         and spec.action == "rebuild"
         and job.state is JobState.RUNNING
-        and why == CANCELLED_BY_OPERATOR
+        and why is None
     ):
         raise PreconditionFailed(
             f"job {job.id} ({job.what}) has given the stopped replica up, so a cancel would leave the shard a voter short. "
             "If it is stuck, add a node: the replica is then rebuilt there"
         )
+    if why is None:
+        job, why = replace(job, cancelled_by_operator=True), "cancelled by an operator"
     if isinstance(spec, DrainSpec):
         metadata = with_node_state(metadata, still_drained(metadata, spec), NodeState.ACTIVE)
     if isinstance(spec, (DecommissionSpec, ReplaceSpec)):

@@ -31,8 +31,6 @@ RETRIES_MAX: Final = 10
 """How often a split begins again, for example after its shard has lost its leader. Each attempt uses two shard ids."""
 PERCENT: Final = 100
 """The `Job.total` of a split. Its progress is the percentage of the records that have been copied."""
-CANCEL_TOO_LATE: Final = "the cancel came too late"
-"""The beginning of the note of a split that is done although an operator has cancelled it."""
 
 
 def slots_to_split(metadata: ClusterMetadata, shard_id: ShardId) -> tuple[int, int]:
@@ -163,7 +161,7 @@ def with_split_finished(
         changed[child] = replace(metadata.shards[child], ranges=(slots,), change=None)
     note = f"its slots went to shards {first_child} and {first_child + 1}"
     if job.state is JobState.CANCELLING:
-        note = f"{CANCEL_TOO_LATE}: {note}"
+        note = f"the cancel came too late: {note}"
     return replace(metadata, shards=metadata.shards | changed).with_job(job.with_end(JobState.DONE, now_ms, note))
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage
-from raftcache.catalog.changes.job_submit import CANCELLED_BY_OPERATOR, busy_shards, cancel_job, find_job, submit_job
+from raftcache.catalog.changes.job_submit import busy_shards, cancel_job, find_job, submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.catalog.shard_change import ClosedShard, NewShard
@@ -121,7 +121,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
         spec, age_ms = job.spec, abs(now_ms - job.ended_ms)
         if not isinstance(spec, ReplicaChangeSpec):
             continue
-        vetoed = job.origin.by == BY_PLANNER and job.note == CANCELLED_BY_OPERATOR
+        vetoed = job.origin.by == BY_PLANNER and job.cancelled_by_operator and job.state is not JobState.DONE
         if (vetoed or job.origin.by == OPERATOR.by) and age_ms < settings.balance_pin_ms:
             operator_placed.add(spec.shard)
         if vetoed and age_ms < settings.heal_after_ms:

@@ -16,7 +16,7 @@ from enum import Enum
 from typing import Final
 
 from raftcache.catalog.changes.disk_space import STATE_COPIES
-from raftcache.catalog.changes.split import CANCEL_TOO_LATE, check_split
+from raftcache.catalog.changes.split import check_split
 from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import Job, JobState, SplitSpec
 from raftcache.catalog.metadata import ClusterMetadata
@@ -321,7 +321,7 @@ def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]
         if not isinstance(job.spec, SplitSpec) or job.is_open:
             continue
         shard = job.spec.shard
-        if job.state is JobState.CANCELLED or job.note.startswith(CANCEL_TOO_LATE):
+        if job.state is JobState.CANCELLED or job.cancelled_by_operator:
             is_paused |= is_recent(job, CANCEL_WAITS * settings.balance_after_ms)
             if is_recent(job, settings.balance_pin_ms):
                 backed_off.add(shard)

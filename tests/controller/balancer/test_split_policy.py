@@ -335,6 +335,7 @@ def test_cancel_by_an_operator_is_respected(too_late: bool) -> None:
     cluster.metadata = cancel_job(cluster.metadata, job.id, cluster.now_ms)
     cluster.end(job, succeeds=too_late)
     assert (JobState.DONE if too_late else JobState.CANCELLED) is cluster.metadata.jobs[job.id].state
+    cluster.metadata = cluster.metadata.with_job(replace(cluster.metadata.jobs[job.id], note="any other wording"))
     assert (None, False) == (cluster.next_split(minutes=9), cluster.plan.is_pending)
     assert 1 == len(cluster.settle())
     assert too_late == (cluster.next_split(minutes=6) is None)

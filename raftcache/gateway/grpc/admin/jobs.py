@@ -120,5 +120,5 @@ def job_id_of(submitted: SubmitResult) -> int:
 
 def job_message(job: Job) -> admin_pb2.Job:
     """Converts a job, including the fields of `job.origin`, into one protobuf message."""
-    internal = ("spec", "origin", "progressed_ms", "retries")
+    internal = ("spec", "origin", "progressed_ms", "retries", "cancelled_by_operator")
     return to_message(admin_pb2.Job, job, job.origin, omit=internal, note=redact_keys(job.note))
