@@ -39,7 +39,6 @@ from raftcache.statemachine.operations import (
     OpenSession,
     Operation,
     OptimisticCommit,
-    PickKey,
     Put,
     Restore,
     Result,
@@ -208,7 +207,7 @@ class OperationExecutor:
             if not self._keys.owned[slot]:
                 return self._wrong_shard(slot)
             return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
-        if isinstance(operation, (PickKey, KeyspaceRead)):
+        if isinstance(operation, KeyspaceRead):
             return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
             assert not operation.writes(), f"{type(operation).__name__} is not a read"

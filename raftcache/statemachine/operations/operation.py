@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import InvalidRequest
 from raftcache.feature_level import BASE
 from raftcache.formats import U32
 from raftcache.ids import Slot
@@ -109,6 +110,12 @@ class Operation:
     def write_count(self) -> int:
         """Returns how many writes the operation counts for in statistics."""
         return 1
+
+
+def check_internal(operation: Operation, *, internal: bool) -> None:
+    """Raises `InvalidRequest` unless a node itself has sent `operation`."""
+    if not internal:
+        raise InvalidRequest(f"{type(operation).__name__} is a command of the cluster itself; clients cannot send it")
 
 
 class KeyOperation(Operation):

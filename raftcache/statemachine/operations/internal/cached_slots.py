@@ -8,7 +8,7 @@ from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.system import SystemOperation
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, check_internal
 from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES
 
 
@@ -24,8 +24,7 @@ class SetCachedSlots(SystemOperation):
     """The longest time for which a client uses its copies without hearing from the leader."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest("SetCachedSlots is a command of the cluster itself; clients cannot send it")
+        check_internal(self, internal=internal)
         if len(self.bitmap) not in (0, SLOT_BITMAP_BYTES):
             raise InvalidRequest(f"a bitmap of slots has {SLOT_BITMAP_BYTES} bytes, not {len(self.bitmap)}")
         return SHARD_WIDE

@@ -3,12 +3,17 @@
 from collections.abc import Sequence
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import InvalidRequest
 from raftcache.formats import U32
 from raftcache.ids import Slot, Term
 from raftcache.statemachine.model.limits import check_key
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import (
+    KEY_OVERHEAD_BYTES,
+    REQUEST_OVERHEAD_BYTES,
+    KeyAccess,
+    Operation,
+    check_internal,
+)
 from raftcache.statemachine.tables.keys import KeyTable
 
 
@@ -38,8 +43,7 @@ class MaintenanceOperation(Operation):
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
+        check_internal(self, internal=internal)
         for key in self.keys:
             check_key(key, limits)
         return SHARD_WIDE

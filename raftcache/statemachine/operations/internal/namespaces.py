@@ -10,7 +10,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.system import SystemOperation
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, check_internal
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
@@ -37,8 +37,7 @@ class SetNamespaces(SystemOperation):
         return True
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
+        check_internal(self, internal=internal)
         shares = self.allocation.shares
         if not shares or shares[0].namespace.number != DEFAULT_NAMESPACE:
             raise InvalidRequest("the namespaces of a shard begin with the default one")

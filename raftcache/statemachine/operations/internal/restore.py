@@ -18,7 +18,12 @@ from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RE
 from raftcache.statemachine.model.results import InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
-from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.operations.operation import (
+    KEY_OVERHEAD_BYTES,
+    REQUEST_OVERHEAD_BYTES,
+    Operation,
+    check_internal,
+)
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -95,8 +100,7 @@ class Restore(Operation):
             table.discard(key, GARBAGE, ChangeKind.DELETED)
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest("Restore is a command of the cluster itself; clients cannot send it")
+        check_internal(self, internal=internal)
         if not 0 < self.revision <= RESTORED_MAX + LOADING_REVISIONS:
             raise InvalidRequest(f"no restore begins at revision {self.revision}")
         if self.namespace != FENCES and self.namespace not in PAGE_NAMESPACES:

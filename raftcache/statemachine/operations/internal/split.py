@@ -24,7 +24,12 @@ from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
 from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.results import Failure, InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
-from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.operations.operation import (
+    KEY_OVERHEAD_BYTES,
+    REQUEST_OVERHEAD_BYTES,
+    Operation,
+    check_internal,
+)
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespaces import (
@@ -52,8 +57,7 @@ class SplitOperation(Operation):
         return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
+        check_internal(self, internal=internal)
         return SHARD_WIDE
 
     def execute(

@@ -33,7 +33,7 @@ PAGE_KEY_BYTES_MAX: Final = 128 << 10
 
 
 class KeyspaceRead(Operation):
-    """The base class of reads that concern all keys of one namespace in one shard."""
+    """The base class of reads that count, list or sample the keys of one namespace in one shard."""
 
     __slots__ = ()
 
@@ -119,7 +119,7 @@ class ListKeys(KeyspaceRead):
 
 
 @dataclass(slots=True)
-class PickKey(Operation):
+class PickKey(KeyspaceRead):
     """A read that picks a random stored key of a namespace in the range `[lo, hi)`, using the 64 random bits in
     `draw`. A `hi` of None means no upper bound.
 
@@ -141,18 +141,6 @@ class PickKey(Operation):
             return PickKeyResult(table.revision, b"", 0)
         key = table.fingerprints.pick_random(begin, end, self.draw)
         return PickKeyResult(table.revision, key[DATA_PREFIX_BYTES:], used.keys)
-
-    @staticmethod
-    def writes() -> bool:
-        return False
-
-    @staticmethod
-    def grows() -> bool:
-        return False
-
-    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
-        check_namespace(self.namespace, internal=internal)
-        return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
