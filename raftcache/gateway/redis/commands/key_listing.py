@@ -96,12 +96,13 @@ class _Listing:
         """Adds the matching keys among those that begin with the pattern's literal prefix, and returns True. If more
         than `most` keys have that prefix, it adds nothing and returns False.
         """
-        prefix, keys = self._options.pattern.prefix[:KEY_BYTES_CEILING], []
+        prefix, keys = key_prefix(self._options.pattern), []
+        page_keys = keys_per_page(self._options.pattern)
         for lo, hi in self.readable.intersect(prefix, prefix_end(prefix)):
             start, more = b"", True
             while more:
                 page = self._read(
-                    Scan(lo, hi, self._page_keys(), PAGE_KEY_BYTES_MAX, True, False, self._view.call.namespace, start)
+                    Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, False, self._view.call.namespace, start)
                 )
                 assert isinstance(page, ScanResult), type(page)
                 keys += [entry.key for entry in page.entries]
@@ -118,9 +119,12 @@ class _Listing:
         """
         options, keys = self._options, []
         lo = reached = min(max(1, options.cursor), CURSOR_END)
-        hi, page_keys = CURSOR_END, min(options.count, self._page_keys())
+        hi, page_keys = CURSOR_END, min(options.count, keys_per_page(options.pattern))
         if not self.readable.everything:
-            hi, page_keys = min(hi, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS), self._page_keys()
+            hi, page_keys = (
+                min(hi, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS),
+                keys_per_page(options.pattern),
+            )
         while reached < hi:
             page = self._read(ListKeys(reached, hi, page_keys, self._view.call.namespace))
             assert isinstance(page, ListKeysResult), type(page)
@@ -157,10 +161,6 @@ class _Listing:
                     self._candidates[key] = None
             if position % 16 == 15:
                 yield
-
-    def _page_keys(self) -> int:
-        """Returns how many keys to read in one step."""
-        return max(1, PAGE_KEYS_MAX // self._options.pattern.match_cost)
 
     def _read(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
         """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has examined too many keys or bytes."""
@@ -212,3 +212,13 @@ def run_dbsize(view: SlotView) -> Steps:
     """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
     listing = _Listing(view, "dbsize", ScanOptions(0, GlobPattern(b"*"), 0, None))
     return view.key_count() if listing.readable.everything else len((yield from _all_matches(listing)))
+
+
+def keys_per_page(pattern: GlobPattern) -> int:
+    """Returns how many keys can be matched against `pattern` in one event-loop iteration."""
+    return max(1, PAGE_KEYS_MAX // pattern.match_cost)
+
+
+def key_prefix(pattern: GlobPattern) -> bytes:
+    """Returns the bytes with which every key that matches `pattern` begins, cut to the length of the longest key."""
+    return pattern.prefix[:KEY_BYTES_CEILING]

@@ -40,7 +40,7 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     will count it. One to keyspace events also waits until this node follows the changes of all shards.
     """
     env = client.env
-    _refuse_in_multi(client)
+    client.transaction.refuse_if_open()
     _check_names(names, channels=kind == PLAIN)
     env.node.require_engine()
 
@@ -93,7 +93,7 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
 
 def _unsubscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE. Without names, it ends all subscriptions of that `kind`."""
-    _refuse_in_multi(client)
+    client.transaction.refuse_if_open()
     _check_names(names, channels=kind == PLAIN)
     return client.env.pacer.deferred_reply(
         _remove_subscriptions(client, kind, names or list(client.subscriptions.get(kind, {})))
@@ -115,15 +115,6 @@ def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | N
     counted = [SHARDED] if kind == SHARDED else [PLAIN, PATTERN]
     count = sum([len(client.subscriptions.get(each, {})) for each in counted])
     return encode_push([kind + verb, name, count], client.protocol)
-
-
-def _refuse_in_multi(client: RedisClient) -> None:
-    """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. The several confirmations of a
-    subscription command would not fit into one element of EXEC's reply.
-    """
-    if client.transaction.open:
-        client.transaction.refused = True
-        raise CommandError("ERR Command not allowed inside a transaction")
 
 
 def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:

@@ -17,7 +17,7 @@ from random import Random
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import Rounds, draw_key, result_as, shards_of_namespace
 from raftcache.gateway.redis.commands.arguments import CURSOR
@@ -25,6 +25,8 @@ from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
     SCAN_WINDOW_SLOTS,
     ScanOptions,
+    key_prefix,
+    keys_per_page,
     parse_scan,
     run_keys,
     run_scan,
@@ -131,11 +133,6 @@ def count_readable_keys(client: RedisClient) -> FanoutRounds:
     return sum(counts)
 
 
-def _keys_per_page(pattern: GlobPattern) -> int:
-    """Returns how many keys can be matched against `pattern` in one event-loop iteration."""
-    return max(1, PAGE_KEYS_MAX // pattern.match_cost)
-
-
 def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if an argument of SCAN or KEYS is too long for a pattern. Valid options are shorter."""
     check_pattern(argument)
@@ -181,7 +178,7 @@ def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
             if not ranges or count <= 0:
                 break
             lo, hi, shard = ranges.pop()
-            replies = yield [(shard, ListKeys(lo, hi, min(count, _keys_per_page(pattern)), namespace))]
+            replies = yield [(shard, ListKeys(lo, hi, min(count, keys_per_page(pattern)), namespace))]
             page = result_as(ListKeysResult, replies[0])
             found.add(_selected(page.entries, options))
             count -= len(page.entries)
@@ -203,12 +200,12 @@ def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRo
         def add(page: ScanResult) -> bool:
             entries.extend(page.entries)
             return (
-                len(entries) <= _keys_per_page(pattern)
+                len(entries) <= keys_per_page(pattern)
                 and sum([len(each.key) for each in entries]) <= PAGE_KEY_BYTES_MAX
             )
 
-        parts = _readable_parts(client, _key_prefix(pattern))
-        if (yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)):
+        parts = _readable_parts(client, key_prefix(pattern))
+        if (yield from _read_in_key_order(client, parts, keys_per_page(pattern), add)):
             return [b"0", _selected(entries, options)]
     return (yield from _scan_window_rounds(client, options))
 
@@ -227,7 +224,7 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
     reached, page_keys, waits = lo, count + 1, 0
     try:
         while lo < hi:
-            replies = yield [(shard, ListKeys(lo, hi, min(page_keys, _keys_per_page(pattern)), namespace))]
+            replies = yield [(shard, ListKeys(lo, hi, min(page_keys, keys_per_page(pattern)), namespace))]
             page, entries = result_as(ListKeysResult, replies[0]), []
             for entry in [each for each in page.entries if readable.contains(each.key)]:
                 # Keys with the same cursor belong in one reply.
@@ -266,21 +263,16 @@ def _keys(client: RedisClient, glob: bytes) -> object:
     return fan_out_with_known_slots(client, partial(_keys_rounds, client, GlobPattern(glob)))
 
 
-def _key_prefix(pattern: GlobPattern) -> bytes:
-    """Returns the bytes with which every key that matches `pattern` begins, cut to the length of the longest key."""
-    return pattern.prefix[:KEY_BYTES_CEILING]
-
-
 def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
     """Returns the readable keys that match `pattern`. It reads one page per round."""
-    parts, found = _readable_parts(client, _key_prefix(pattern)), _FoundKeys(client)
+    parts, found = _readable_parts(client, key_prefix(pattern)), _FoundKeys(client)
 
     def add(page: ScanResult) -> bool:
         found.add([entry.key for entry in page.entries if pattern.matches(entry.key)])
         return True
 
     try:
-        yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)
+        yield from _read_in_key_order(client, parts, keys_per_page(pattern), add)
     finally:
         found.release()
     return found.keys

@@ -46,6 +46,14 @@ class MultiState:
         """Returns whether the client has begun a transaction with WATCH or MULTI."""
         return self.open or bool(self.watched) or self.watch_failure is not None
 
+    def refuse_if_open(self) -> None:
+        """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. A command that may send several
+        replies, or none, calls this because EXEC's reply has one element for each command.
+        """
+        if self.open:
+            self.refused = True
+            raise CommandError("ERR Command not allowed inside a transaction")
+
     def why_not_atomic(self, *, with_watched: bool) -> str:
         """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
         the slot of the watched keys counts too.

@@ -211,8 +211,4 @@ class KeyspaceNotifier:
         self._position = ""
         for client in list(self._connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):
-                self._env.limiter.on_refused(
-                    client.connection.address, "", f"the subscriber has missed keyspace events: {error.message}"
-                )
-                self._pubsub.unsubscribe_all(client)
-                client.connection.quit()
+                self._pubsub.disconnect(client, f"the subscriber has missed keyspace events: {error.message}")

@@ -88,9 +88,7 @@ class PubSub:
         """Disconnects all subscribers, because other nodes may no longer count them."""
         reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
-            self._env.limiter.on_refused(client.connection.address, "", reason)
-            self.unsubscribe_all(client)
-            client.connection.quit()
+            self.disconnect(client, reason)
 
     def subscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Subscribes `client` to `name`, unless it already is. `SubscriberNodes.acquire_lease` must have succeeded."""
@@ -115,6 +113,12 @@ class PubSub:
             _charge_subscription(client, -_subscription_bytes(kind, name))
             self._remove(client, kind, name)
 
+    def disconnect(self, client: ClientState, reason: str) -> None:
+        """Ends the subscriptions and the connection of `client`, and logs `reason`."""
+        self._env.limiter.on_refused(client.connection.address, "", reason)
+        self.unsubscribe_all(client)
+        client.connection.quit()
+
     def unsubscribe_all(self, client: ClientState) -> None:
         """Ends all subscriptions of `client` at once. The lookup tables are cleaned up in the background."""
         if client.withheld:
@@ -133,9 +137,7 @@ class PubSub:
                 allowed = access.usable and access.may_subscribe(name, is_pattern=kind == PATTERN)
                 if not allowed and name in client.subscriptions.get(kind, {}):
                     reason = "the subscriber has lost the right to one of its subscriptions"
-                    self._env.limiter.on_refused(client.connection.address, "", reason)
-                    self.unsubscribe_all(client)
-                    client.connection.quit()
+                    self.disconnect(client, reason)
                     return None
                 yield
         return None

@@ -263,10 +263,8 @@ def _unblock(client: RedisClient, client_id: bytes, reason: bytes | None) -> obj
 
 
 def _reply(client: RedisClient, mode: bytes) -> object:
-    """Runs CLIENT REPLY. Inside MULTI it is refused, because EXEC's reply must have an element for each command."""
-    if client.transaction.open:
-        client.transaction.refused = True
-        raise CommandError("ERR Command not allowed inside a transaction")
+    """Runs CLIENT REPLY, which is refused inside MULTI."""
+    client.transaction.refuse_if_open()
     if mode not in (b"ON", b"OFF", b"SKIP"):
         raise CommandError(SYNTAX_ERROR)
     client.set_reply_mode(mode)
