@@ -14,6 +14,7 @@ from raftcache.auth.table import Token
 from raftcache.clock import Clock
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.grpc.admin.messages import from_message, to_message
+from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.auth.table_updater import AuthChange
 from raftcache.node.admin.auth.users import PasswordAction
@@ -118,9 +119,7 @@ class AuthService:
         """Sets, adds or removes a password of a user. Raises: `InvalidRequest` for an unknown action."""
         action = _PASSWORD_ACTIONS.get(request.action)
         if action is None:
-            raise InvalidRequest(
-                f"the action {request.action} is not known to this release", metadata={"field": "action"}
-            )
+            raise unknown_enum_error("action", request.action)
         change = await self._admin.users.change_password(
             caller, request.user, action, password=request.password, current_password=request.current_password
         )

@@ -8,6 +8,7 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.diagnostics import finding_message
 from raftcache.gateway.grpc.admin.jobs import job_id_of, job_message
 from raftcache.gateway.grpc.admin.messages import to_message
+from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.bootstrap import FirstAdmin
@@ -88,9 +89,7 @@ class ClusterService:
         """
         action = _ACTIONS.get(request.action)
         if action is None:
-            raise InvalidRequest(
-                f"the action {request.action} is not known to this release", metadata={"field": "action"}
-            )
+            raise unknown_enum_error("action", request.action)
         target = NodeId(request.target_node) if request.HasField("target_node") else None
         if (target is not None) != (action == "move"):
             raise InvalidRequest(

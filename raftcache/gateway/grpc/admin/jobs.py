@@ -14,6 +14,7 @@ from raftcache.catalog.jobs import (
 from raftcache.catalog.restore import RestoreSpec
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.grpc.admin.messages import to_message
+from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
@@ -110,7 +111,7 @@ def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
         return DecommissionSpec(nodes)
     if request.action == admin_pb2.NODE_ACTION_LABEL:
         return LabelSpec(nodes, dict(request.labels))
-    raise InvalidRequest(f"the action {request.action} is not known to this release", metadata={"field": "action"})
+    raise unknown_enum_error("action", request.action)
 
 
 def job_id_of(submitted: SubmitResult) -> int:

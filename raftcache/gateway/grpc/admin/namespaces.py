@@ -6,8 +6,8 @@ from typing import Final
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.errors import InvalidRequest
 from raftcache.gateway.grpc.admin.messages import from_message, to_message
+from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import NamespaceInfo
@@ -107,11 +107,9 @@ class NamespaceService:
 def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
     """Converts protobuf settings. Raises: `InvalidRequest` for an unknown eviction policy or kind."""
     if settings.kind not in _PINNED:
-        raise InvalidRequest(f"the kind {settings.kind} is not known to this release", metadata={"field": "kind"})
+        raise unknown_enum_error("kind", settings.kind)
     if settings.eviction not in _EVICTIONS:
-        raise InvalidRequest(
-            f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
-        )
+        raise unknown_enum_error("eviction", settings.eviction)
     return from_message(
         NamespaceChange, settings, omit=("kind",), eviction=_EVICTIONS[settings.eviction], pinned=_PINNED[settings.kind]
     )

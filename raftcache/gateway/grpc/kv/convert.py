@@ -16,6 +16,7 @@ from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.convert_leases import LEASE_CONVERSIONS
 from raftcache.gateway.grpc.kv.fast_encode import fast_encode_response
+from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.gateway.grpc.server.status import fill_detail
 from raftcache.gateway.routes import LeaderHints
 from raftcache.shard.request import Consistency, Reply
@@ -235,9 +236,7 @@ def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
     key = message.key or own_key
     comparison = _COMPARISONS.get(message.comparison)
     if comparison is None:
-        raise InvalidRequest(
-            f"comparison {message.comparison} is not known to this release", metadata={"field": "conditions.comparison"}
-        )
+        raise unknown_enum_error("conditions.comparison", message.comparison)
     name = message.WhichOneof("target")
     if name is None:
         raise InvalidRequest(
@@ -256,7 +255,7 @@ def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
     """Converts the protobuf enum value of a read's consistency. Raises: `InvalidRequest` if the value is unknown."""
     found = _CONSISTENCIES.get(number)
     if found is None:
-        raise InvalidRequest(f"consistency {number} is not known to this release", metadata={"field": "consistency"})
+        raise unknown_enum_error("consistency", number)
     return found
 
 

@@ -74,6 +74,12 @@ def parse_batch(
     return parse(from_string, b"".join(others)), operations
 
 
+def unknown_enum_error(field: str, number: int) -> InvalidRequest:
+    """Returns the error for an enum value that this release lacks. `field` is its path in the request."""
+    name = field.rpartition(".")[2]
+    return InvalidRequest(f"the {name} {number} is not known to this release", metadata={"field": field})
+
+
 def _check_fields(descriptor: Any, data: bytes) -> None:
     """Counts the fields of a serialized message, including nested ones, without parsing it.
 
