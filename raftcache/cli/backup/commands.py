@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -15,7 +15,7 @@ from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, show, write_json
+from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, plural, show, write_json
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import Corruption, RaftCacheError
@@ -186,7 +186,7 @@ def schedule(
     with suppress(KeyboardInterrupt), interrupt_on_termination():
         for archive, manifest in BackupScheduler(location, target, plan).run():
             _print_backup("verified", archive, manifest, output)
-            note(f"the next backup is due at {_utc_time(plan.period_of(manifest.started_ms).stop):%Y-%m-%dT%H:%M:%SZ}")
+            note(f"the next backup is due at {format_timestamp(plan.period_of(manifest.started_ms).stop, 'seconds')}")
 
 
 @backup.command()
@@ -390,7 +390,7 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
     return {
         "name": archive.name,
         "state": _state_name(manifest.complete),
-        "started": f"{_utc_time(manifest.started_ms):%Y-%m-%dT%H:%M:%SZ}",
+        "started": format_timestamp(manifest.started_ms, "seconds"),
         "window_ms": manifest.window_ms,
         "cluster": str(manifest.cluster),
         "shards": len(manifest.shards),
@@ -408,11 +408,6 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
 
 def _state_name(complete: bool) -> str:
     return "complete" if complete else "unfinished"
-
-
-def _utc_time(time_ms: int) -> datetime:
-    """Converts milliseconds since 1970 to a time in UTC, in whole seconds."""
-    return datetime.fromtimestamp(time_ms // 1000, UTC)
 
 
 def _format_size(count: int) -> str:

@@ -3,7 +3,6 @@
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 
 import click
 
@@ -12,7 +11,7 @@ from raftcache.cli.terminal import table, terminal_size
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import Document, as_document, note, printable
+from raftcache.cli.toolkit.output import Document, as_document, format_timestamp, note, printable
 
 OPEN_STATES = ("queued", "running", "cancelling")
 POLL_SECONDS = 0.25
@@ -93,7 +92,7 @@ def _note_cell(job: admin_pb2.Job) -> str:
 
 def _format_time(wall_ms: int) -> str | None:
     """Formats milliseconds since 1970 in RFC 3339 and UTC, in whole seconds. Returns None for 0, which means unset."""
-    return f"{datetime.fromtimestamp(wall_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if wall_ms else None
+    return format_timestamp(wall_ms, "seconds") if wall_ms else None
 
 
 # --- Waiting ------------------------------------------------------------------------------------------------------

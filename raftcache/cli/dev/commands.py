@@ -173,7 +173,7 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
         ready_file.unlink(missing_ok=True)
     # Treat SIGTERM and SIGHUP during the start like Ctrl-C, so that the nodes are stopped again.
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _interrupt)
+        signal.signal(number, signal.default_int_handler)
     with locked(options.tag):
         cluster = _new_cluster(options)
         if not detach:
@@ -203,11 +203,6 @@ def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: P
         write_json("dev-ready", document)
     if output != JSON:
         click.echo(_banner(cluster, identity, detach=detach), err=not sys.stdout.isatty())
-
-
-def _interrupt(number: int, frame: FrameType | None) -> None:
-    """Handles a stop signal by raising `KeyboardInterrupt`, as Ctrl-C does."""
-    raise KeyboardInterrupt
 
 
 def _open_signal_pipe() -> int:

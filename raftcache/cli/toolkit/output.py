@@ -15,7 +15,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping, MutableSequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 
@@ -163,9 +163,9 @@ def write_value(value: bytes) -> None:
         note(f"({len(value)} bytes, shown with escapes; a pipe or -o json gives them exactly)")
 
 
-def format_timestamp(time_ms: int) -> str:
+def format_timestamp(time_ms: int, precision: Literal["seconds", "milliseconds"] = "milliseconds") -> str:
     """Formats milliseconds since 1970 in RFC 3339 and UTC, as in `2026-01-31T09:30:00.250Z`."""
-    return datetime.fromtimestamp(time_ms / 1000, tz=UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return datetime.fromtimestamp(time_ms / 1000, tz=UTC).isoformat(timespec=precision).replace("+00:00", "Z")
 
 
 def format_age(passed_ms: int) -> str:

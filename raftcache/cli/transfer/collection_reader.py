@@ -17,6 +17,7 @@ from raftcache.cli.transfer.parts import (
     batch_elements,
     bytes_of,
 )
+from raftcache.client.model.arguments import UINT64_MAX
 
 FIRST_COUNT = 32
 COUNT_MAX = 256
@@ -24,7 +25,6 @@ COUNT_MAX = 256
 
 _SCANS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 _START = b"0"
-_UINT64_MAX = (1 << 64) - 1
 
 
 class CollectionSource(Protocol):
@@ -128,9 +128,9 @@ def _id_after(entry_id: bytes) -> bytes | None:
     ranges that exclude their start.
     """
     time, sequence = map(int, entry_id.split(b"-"))
-    if sequence < _UINT64_MAX:
+    if sequence < UINT64_MAX:
         return b"%d-%d" % (time, sequence + 1)
-    return b"%d-0" % (time + 1) if time < _UINT64_MAX else None
+    return b"%d-0" % (time + 1) if time < UINT64_MAX else None
 
 
 def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:

@@ -60,7 +60,8 @@ def unpack_position(position: WalPosition) -> tuple[int, int]:
 
 def describe_position(position: WalPosition) -> str:
     """Formats a WAL position as segment and offset, for error messages."""
-    return f"segment {position >> OFFSET_BITS}, offset {position & ((1 << OFFSET_BITS) - 1)}"
+    segment, offset = unpack_position(position)
+    return f"segment {segment}, offset {offset}"
 
 
 # --- The segment's header -------------------------------------------------------------------------------------------

@@ -6,12 +6,12 @@ from typing import Final
 from raftcache.auth.hashing import TOKEN_PREFIX, new_token, token_digest, token_id_of
 from raftcache.auth.roles import Privilege, check_name
 from raftcache.auth.table import AuthTable, Token
+from raftcache.catalog.settings import DAY_MS
 from raftcache.clock import Clock
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 
-DAY_MS: Final = 86_400_000
 LIFETIME_DEFAULT_MS: Final = 90 * DAY_MS
 """How long a token is valid unless its request says otherwise. Only an administrator may ask for longer."""
 LIFETIME_MS_MAX: Final = 3_650 * DAY_MS
