@@ -10,7 +10,7 @@ from raftcache.catalog.jobs import JobOrigin
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.controller.balancer.cluster_stats import ClusterStats
 from raftcache.controller.balancer.cluster_view import ClusterView
-from raftcache.controller.balancer.convert import BY_PLANNER
+from raftcache.controller.balancer.convert import BY_PLANNER, is_outdated
 from raftcache.controller.balancer.split_policy import SplitObservations, SplitPlan, plan_split
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
@@ -29,12 +29,7 @@ def with_automatic_split(
     """Returns `metadata` with the planned split submitted. It submits nothing if `seen`, the metadata on which the plan
     is based, is out of date.
     """
-    is_current = (metadata.next_change, metadata.settings, metadata.nodes) == (
-        seen.next_change,
-        seen.settings,
-        seen.nodes,
-    )
-    if plan.split is None or not is_current:
+    if plan.split is None or is_outdated(seen, current=metadata):
         return metadata
     return submit_job(metadata, plan.split, JobOrigin(BY_PLANNER, plan.reason), now_ms)
 

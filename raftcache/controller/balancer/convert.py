@@ -156,6 +156,11 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
     return views
 
 
+def is_outdated(seen: ClusterMetadata, *, current: ClusterMetadata) -> bool:
+    """Returns whether a plan based on `seen` must be dropped, because of a new job or changed settings or nodes."""
+    return (seen.next_change, seen.settings, seen.nodes) != (current.next_change, current.settings, current.nodes)
+
+
 def apply_decisions(
     metadata: ClusterMetadata,
     steps: list[MoveReplica | PreferLeader | CancelMove],
@@ -164,7 +169,7 @@ def apply_decisions(
     now_ms: int,
 ) -> ClusterMetadata:
     """Returns the metadata with the planner's decisions applied. `seen` is the version on which they were based."""
-    if (metadata.next_change, metadata.settings, metadata.nodes) != (seen.next_change, seen.settings, seen.nodes):
+    if is_outdated(seen, current=metadata):
         return metadata
     for step in steps:
         shard, spec = metadata.shards[step.shard], ReplicaChangeSpec(step.shard, "move", step.source, step.target)
