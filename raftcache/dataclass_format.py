@@ -45,10 +45,12 @@ class _ClassLayout:
         self.kind = kind
         self.check_fields: Any = getattr(kind, "check_fields", None)
         self.struct: Any = None
-        self.has_ready_structs = False
+        self.has_declared_structs = False
         """Whether a field holds a `Struct` that was not derived. msgspec checks such a value only when decoding it."""
         self.nested: list[tuple[int, object, object]] = []
-        """For each encoded field that holds dataclasses: its position, its default as decoded, and its default."""
+        """For each encoded field that holds dataclasses: its position, and its default both as `Struct`s and as
+        dataclasses. A field that equals the default shares that object instead of being built again.
+        """
         self.local: list[tuple[int, object]] = []
         """The position and the default of each `Local` field that comes before an encoded one."""
 
@@ -75,7 +77,7 @@ class DataclassFormat(Generic[T]):
             if layout.check_fields is not None:
                 layout.check_fields(value)
             data = self._encode(convert(value, layout.struct, from_attributes=True))
-            if layout.has_ready_structs:
+            if layout.has_declared_structs:
                 self._decode(data)
             return data
         except (ValidationError, ValueError, OverflowError) as error:
@@ -125,7 +127,7 @@ class DataclassFormat(Generic[T]):
             layout.local = skipped.copy()
             derived = self._derive(types[field.name])
             inner = [self._by_struct.get(struct) for struct in _structs_in(derived)]
-            layout.has_ready_structs |= any(each is None or each.has_ready_structs for each in inner)
+            layout.has_declared_structs |= any(each is None or each.has_declared_structs for each in inner)
             if any(inner):
                 default: Any = field.default
                 decoded = default if default is MISSING else convert(default, derived, from_attributes=True)

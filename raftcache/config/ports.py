@@ -65,10 +65,10 @@ def tls_of(tls: TlsSection, port: str) -> PortTls:
 
 def advertised(listen: ListenSection, port: str) -> str:
     """Returns the `host:port` that others are told to dial for `port`, or "" if that port is off."""
-    return advertise_of(listen, port) or str(getattr(listen, port))
+    return advertise_override(listen, port) or str(getattr(listen, port))
 
 
-def advertise_of(listen: ListenSection, port: str) -> str:
+def advertise_override(listen: ListenSection, port: str) -> str:
     """Returns the `host:port` that `listen.advertise` gives `port`, or "" if it gives none or that port is off."""
     address: str = getattr(listen, port)
     if not address:

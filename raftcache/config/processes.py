@@ -10,7 +10,7 @@ Node 1 keeps the host's data directory and peer address, so a restart turns a si
 
 from dataclasses import dataclass, replace
 
-from raftcache.config.ports import advertise_of, advertised
+from raftcache.config.ports import advertise_override, advertised
 from raftcache.config.settings import ADVERTISED_PORTS, PORTS, Config, ListenSection, StorageSection
 from raftcache.net.addresses import format_address, parse_address
 
@@ -72,7 +72,7 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
         host, port = parse_address(address)
         return format_address((host, port + number * listen.port_step))
 
-    advertised_addresses = {name: shifted(name, advertise_of(listen, name)) for name in ADVERTISED_PORTS}
+    advertised_addresses = {name: shifted(name, advertise_override(listen, name)) for name in ADVERTISED_PORTS}
     return replace(
         listen,
         client=shifted("client", listen.client),

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from raftcache.config.ports import advertise_of
+from raftcache.config.ports import advertise_override
 from raftcache.config.settings import Config, LimitsSection, StorageSection
 from raftcache.config.validation import MEMTABLES_PER_MEMORY_MIN
 from raftcache.net.addresses import parse_address
@@ -70,7 +70,7 @@ def engine_settings(config: Config) -> EngineSettings:
 def peer_settings(config: Config) -> PeerSettings:
     """Returns the settings of the peer network: this node's address, and the limits on frames and snapshots."""
     # Unless another address is advertised, the bound one is, which has the real number in place of port 0.
-    advertise = advertise_of(config.listen, "peer")
+    advertise = advertise_override(config.listen, "peer")
     return PeerSettings(
         listen=parse_address(config.listen.peer),
         advertise=parse_address(advertise) if advertise else None,

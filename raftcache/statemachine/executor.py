@@ -73,7 +73,7 @@ class OperationExecutor:
         self._sessions = sessions
         self._ownership = ownership
         self._limits = limits
-        self._follow_phase()
+        self._update_served_slots()
 
     def execute(self, command: Command, index: Index, position: int, namespaces_epoch: int) -> Result:
         """Checks and executes the command at `position` in the entry `index`. `namespaces_epoch` is the version of the
@@ -168,10 +168,10 @@ class OperationExecutor:
         phase = self._ownership.phase
         result = operation.execute(self._ownership, self._keys, index, position)
         if self._ownership.phase is not phase:
-            self._follow_phase()
+            self._update_served_slots()
         return result
 
-    def _follow_phase(self) -> None:
+    def _update_served_slots(self) -> None:
         """Lets the shard serve its slots if its phase is open, and none otherwise."""
         self.is_open = self._ownership.phase is ShardPhase.OPEN
         self._keys.is_filling = self._ownership.phase is ShardPhase.FILLING

@@ -17,11 +17,9 @@ from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 STORE_RECORDS = 24
+"""The most records that one `store_some` writes. A small one takes 2 us, or 10 us if it is alone on its page."""
 STORE_BYTES = 256 << 10
-"""The most bytes that one `store_some` writes.
-
-A small record takes 2 us, or 10 us if alone on its page; large ones take 1 us per KiB.
-"""
+"""The most bytes that one `store_some` writes. Large records take 1 us per KiB."""
 STORE_PAGES = 6
 """The most pages of the state hash that one `store_some` writes. Each takes 40 us."""
 STORE_SESSIONS = 16

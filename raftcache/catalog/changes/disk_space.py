@@ -19,7 +19,7 @@ from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
-STATE_COPIES: Final = 2
+DISK_SPACE_FACTOR: Final = 2
 """How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when
 it sends a snapshot or is backed up.
 """
@@ -39,7 +39,7 @@ class SpaceUsage:
 
     def needed_bytes(self, shard: ShardId) -> int:
         """Returns the disk space for a replica of the shard and its snapshot, or 0 if its size is unknown."""
-        return STATE_COPIES * self.state_bytes.get(shard, 0)
+        return DISK_SPACE_FACTOR * self.state_bytes.get(shard, 0)
 
 
 class DiskBudget:

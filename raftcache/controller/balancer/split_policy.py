@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import STATE_COPIES
+from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR
 from raftcache.catalog.changes.split import check_split
 from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import Job, JobState, SplitSpec
@@ -186,7 +186,7 @@ def _hot_shards(cluster: ClusterView) -> list[ShardId]:
 
 def _receivers(cluster: ClusterView) -> list[NodeId]:
     """Returns the nodes that may get the children of any shard, even of the largest."""
-    needed = STATE_COPIES * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
+    needed = DISK_SPACE_FACTOR * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
     return [
         node
         for node, view in cluster.nodes.items()

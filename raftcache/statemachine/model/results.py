@@ -350,7 +350,7 @@ Result = (
     | CloseSessionResult
     | InternalResult
 )
-"""The result of any operation. The position of a class in this union is its tag in the format."""
+"""The result of any operation. The position of a class in this union is its tag in the format, so add new ones last."""
 
 
 def truncate_text(text: str) -> str:

@@ -1,6 +1,6 @@
 """The temporary copies of a replica's database: snapshots that it sends or receives, and the copy for a backup.
 
-A slow reader never retains a commit, because it reads such a copy.
+A slow peer or backup client reads such a copy, so it does not keep the database from reusing its pages.
 """
 
 from collections.abc import Callable

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage, check_in_steps
+from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR, SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import (
@@ -24,7 +24,7 @@ from tests.framework.nodes.cluster import SHARD, administer
 from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, submit
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
-REPLICA_BYTES = STATE_COPIES * 100 * MIB
+REPLICA_BYTES = DISK_SPACE_FACTOR * 100 * MIB
 SPACE_FOR_ONE = REPLICA_BYTES + MIB
 
 

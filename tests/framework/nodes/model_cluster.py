@@ -20,7 +20,7 @@ from raftcache.controller.balancer.cluster_view import (
     ShardView,
 )
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
-from raftcache.controller.balancer.planner import STATE_COPIES, plan
+from raftcache.controller.balancer.planner import DISK_SPACE_FACTOR, plan
 from raftcache.ids import NodeId, ShardId
 
 ROUND_MS = 20_000
@@ -103,7 +103,7 @@ class ModelCluster:
         for shard, voters in self.voters.items():
             self._requests[shard] += self.loads[shard] * ROUND_MS // 1_000
             for node in voters:
-                free_bytes[node] -= STATE_COPIES * self.sizes[shard]
+                free_bytes[node] -= DISK_SPACE_FACTOR * self.sizes[shard]
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)

@@ -27,7 +27,7 @@ class ScanToken(Packed, tag=1):
 
 
 class DeleteRangeToken(Packed, tag=2):
-    """The token with which a client continues a range delete. It says which shards and keys are left."""
+    """The shards and keys that a range delete has yet to visit."""
 
     namespace: U32
     shards: Annotated[list[tuple[SlotRange, Unsigned[Revision]]], _PER_SHARD]

@@ -1,7 +1,7 @@
 """Maps the common Redis commands to single operations of the state machine, which need no read before the write
 and cannot conflict.
 
-A fast path only saves time. If a command's arguments have none, or the shard finds the operation invalid, the
+A fast path only saves time. If it cannot express the arguments, or the shard finds the operation invalid, the
 command's general implementation runs and produces the error text. The tests compare both paths with Redis.
 """
 
@@ -146,7 +146,7 @@ PTTL: Final[FastPathFunctions[bytes, TimeUnit]] = (
     lambda key, _: TimeToLive(key),
     lambda _, result: _ttl_reply(result, 1),
 )
-# These get one key: a command with more is split first.
+# These get one key: a command with more is first divided into one command for each key.
 MGET: Final[FastPathFunctions[list[bytes]]] = (
     lambda keys: Get(keys[0]),
     lambda get, result: [_value_reply(get, result)],

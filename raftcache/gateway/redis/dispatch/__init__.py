@@ -6,7 +6,7 @@ This package runs on the node to which the client is connected.
 - `detached`: runs commands that have arrived without a Redis connection.
 - `client`: validates and starts the commands of one client.
 - `multi_shard`: runs commands that read whole shards, such as SCAN.
-- `multi_slot`: splits commands such as MGET by slot, and merges their replies.
+- `multi_slot`: divides commands such as MGET by slot, and merges their replies.
 - `slot_queues`: keeps one request per slot in flight for each connection.
 - `dispatcher`: sends the requests of all connections to the leaders, and retries them.
 - `senders`: the ways in which a request travels. Each builds its attempts and reads their replies.

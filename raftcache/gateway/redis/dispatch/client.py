@@ -6,7 +6,7 @@ the client's state, and it sees the effect of every earlier command.
 
 A command with many arguments is started in steps, and later commands wait for its reply too.
 
-How a command on keys is split and ordered depends on whether its database is pinned. So it waits until this node knows
+How a command on keys is divided and ordered depends on whether its database is pinned. So it waits until this node knows
 the database, which it creates if necessary, and later commands wait behind it.
 """
 

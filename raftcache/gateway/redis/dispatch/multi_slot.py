@@ -22,7 +22,7 @@ from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
 PIECE_OVERHEAD_BYTES: Final = 128
-"""The memory that is counted for each command of a multi-slot request, or for each key of a command that is split."""
+"""The memory that is counted for each command of a multi-slot request, or for each key of a divided command."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """The most bytes of replies that are joined in one step. More are joined within the time budget of the `Pacer`."""
 DELETED_IN_ONE_STEP_MAX: Final = 16
@@ -82,7 +82,7 @@ class MultiSlotRequest:
         self._calls = calls
         self._done = done
         self._pieces: list[bytes] = []
-        """The encoded reply of each command. A command that is split, such as MGET, has one for each key."""
+        """The encoded reply of each command. A divided command, such as MGET, has one for each key."""
         self._held_bytes = 0
         self._awaited = 0
         """The number of slots that have not replied yet."""

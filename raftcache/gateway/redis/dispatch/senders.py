@@ -12,7 +12,7 @@ Rules of this file:
 - Whoever makes a request chooses its sender. If that cannot express the commands, the request falls back to a leader
   call for good.
 - A write keeps its sender while it holds a sequence number, so that every attempt means the same to its session.
-- Single commands share their senders, which therefore cost no allocation.
+- All requests of a single command share a few sender objects, so choosing one allocates nothing.
 """
 
 from typing import Final
@@ -365,7 +365,7 @@ def use_fast_path(request: SlotRequest, fast_path: FastPath | None) -> None:
 
 
 def fall_back(request: SlotRequest) -> None:
-    """Lets `request` travel as a leader call from now on."""
+    """Makes `request` use a leader call from now on."""
     assert request.session is None, f"the write still holds sequence number {request.sequence}"
     use_fast_path(request, None)
 

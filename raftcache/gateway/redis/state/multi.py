@@ -81,7 +81,7 @@ class MultiState:
 
 
 def divides_exec(call: CommandCall) -> bool:
-    """Returns whether a queued command, such as SELECT, splits its transaction in two. Such a command runs on the
+    """Returns whether a queued command, such as SELECT, divides its transaction in two. Such a command runs on the
     client's node, so the commands before it and those after it cannot be atomic together.
     """
     return call.command.in_multi == "between" and not (call.pinned and call.command.lists_keys)

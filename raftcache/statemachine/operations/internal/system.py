@@ -1,4 +1,4 @@
-"""The operations on a shard's client sessions, which `StateMachine` executes, and their base class."""
+"""The operations on a shard's client sessions, which `OperationExecutor` executes, and their base class."""
 
 from dataclasses import dataclass
 
