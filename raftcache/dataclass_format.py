@@ -146,7 +146,14 @@ class DataclassFormat(Generic[T]):
             return declared
         if origin is not None:
             members = tuple([self._derive(member) for member in get_args(declared)])
-            return reduce(or_, members) if origin in (Union, UnionType) else origin[members]
+            if origin in (Union, UnionType):
+                return reduce(or_, members)
+            container = origin[members]
+            has_dataclasses = any(struct in self._by_struct for struct in _structs_in(container))
+            assert origin in (list, tuple) or not has_dataclasses, (
+                f"{declared} cannot be decoded: use a list or a tuple"
+            )
+            return container
         if getattr(declared, "__supertype__", declared) is int:
             return _NARROW_IDS.get(declared, U64)
         if is_dataclass(declared):

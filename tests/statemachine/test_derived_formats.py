@@ -1,12 +1,13 @@
 """The formats that follow from the fields of operations, results and session records: their bytes and their checks."""
 
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import get_args
 
 import pytest
 from msgspec import msgpack
 
+from raftcache.dataclass_format import DataclassFormat
 from raftcache.formats import MalformedBytes
 from raftcache.statemachine import operations as op
 from raftcache.statemachine.codec import (
@@ -132,3 +133,14 @@ def test_a_read_in_a_batch_is_refused() -> None:
     """Only writes are commands."""
     with pytest.raises(MalformedBytes, match="is a read"):
         decode_batch(encode_batch([op.Command(op.Get(b"k"), 1)], proposed_ms=0))
+
+
+def test_dataclasses_in_a_dictionary_are_refused_when_declared() -> None:
+    """They would be decoded as the derived `Struct`s, which look the same and have none of their methods."""
+
+    @dataclass
+    class Entries:
+        by_key: dict[bytes, op.KeyEntry]
+
+    with pytest.raises(AssertionError, match="use a list or a tuple"):
+        DataclassFormat("entries", {1: Entries})
