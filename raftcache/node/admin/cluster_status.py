@@ -7,6 +7,7 @@ Rules of this file:
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import fields
 from itertools import combinations
 from typing import Final
 
@@ -22,6 +23,9 @@ from raftcache.raft.progress import FollowerHealth, replicates
 
 STEP_SHARDS: Final = 100
 """The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
+
+_REPORTED_FIELDS: Final = ({each.name for each in fields(NodeInfo)} & set(NodeStatus.__struct_fields__)) - {"replicas"}
+"""The fields that `NodeInfo` takes by name from a node's report. Its `replicas` is a count, and the report's a list."""
 
 
 def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
@@ -77,9 +81,8 @@ def _node_info(entry: NodeMetadata, status: NodeStatus | None) -> NodeInfo:
         alive=status is not None,
     )
     if status is not None:
-        info.version, info.build, info.feature_level = status.version, status.build, status.feature_level
-        info.started_ms, info.free_bytes = status.started_ms, status.free_bytes
-        info.election_timeout_ms = status.election_timeout_ms
+        for name in _REPORTED_FIELDS:
+            setattr(info, name, getattr(status, name))
     return info
 
 
