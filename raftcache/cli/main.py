@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
+from raftcache.cli.suggestions import find_command, suggest_option, suggestion
 from raftcache.cli.terminal import colour_choice
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
@@ -149,7 +150,11 @@ class RootGroup(click.Group):
         """Refuses arguments that are not UTF-8, and accepts shared options before the subcommand's name."""
         for number, argument in enumerate(args, 1):
             _require_text(ctx, number, argument)
-        return super().parse_args(ctx, self._move_shared_options(ctx, args))
+        try:
+            return super().parse_args(ctx, self._move_shared_options(ctx, args))
+        except click.NoSuchOption as error:
+            suggest_option(error)
+            raise
 
     def _move_shared_options(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Returns `args` with the shared options moved behind the subcommand's name, so that `--endpoints a:7400 shard
@@ -180,6 +185,9 @@ class RootGroup(click.Group):
         ctx.color = colour_choice()
         try:
             return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            suggest_option(error)
+            raise
         except CliError as failure:
             failure.show()
             ctx.exit(failure.code)
@@ -221,8 +229,6 @@ def _import_command(import_path: str) -> click.Command:
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
     """Returns the error for an unknown command. `path` names its group, and `rest` has the words from its name on."""
-    from raftcache.cli.suggestions import find_command, suggestion
-
     message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"
     return click.UsageError(message.rstrip(), find_command(ctx, path))
 

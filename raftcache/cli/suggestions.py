@@ -1,16 +1,19 @@
-"""Names the command that somebody means by an unknown one: a typo, another store's name, or a former name.
+"""Names the command or option that somebody means by an unknown one: a typo, another store's name, or a former name.
 
 A suggestion is only shown, and never run. So each command has one name, and no guess deletes anything.
 """
 
 import difflib
+import re
 from collections.abc import Sequence
 
 import click
 
+from raftcache.cli.toolkit.options import SHARED_OPTIONS
+
 SYNONYMS: dict[str, tuple[str, ...]] = {
     "get": ("read", "mget", "getset", "getdel", "getex", "fetch", "show", "exists"),
-    "put": ("set", "write", "store", "setnx", "setex"),
+    "put": ("set", "write", "store", "setnx", "setex", "mset"),
     "put KEY NEW --if-value EXPECTED": ("cas",),
     "put KEY VALUE --append": ("append",),
     "del": ("delete", "remove", "rm", "unset", "unlink"),
@@ -19,7 +22,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "scan": ("list", "ls", "keys", "range"),
     "scan --count": ("count", "dbsize"),
     "scan --random": ("random-key", "randomkey"),
-    "incr": ("add", "incrby", "increment", "decr"),
+    "incr": ("add", "incrby", "increment", "decr", "decrby"),
     "ttl KEY --set TTL": ("touch", "expire", "pexpire", "expireat"),
     "ttl KEY --set never": ("persist",),
     "watch": ("subscribe", "psubscribe"),
@@ -34,19 +37,20 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "init": ("cluster create",),
     "node": ("nodes", "member", "members"),
     "node list": ("node status", "cluster nodes"),
-    "node join": ("join",),
+    "node join": ("join", "cluster meet"),
     "node drain": ("drain", "cordon", "node cordon"),
     "node undrain": ("uncordon", "node uncordon"),
-    "node decommission": ("decommission",),
+    "node decommission": ("decommission", "node leave", "cluster forget"),
     "shard": ("shards",),
-    "shard locate": ("locate",),
+    "shard locate": ("locate", "cluster keyslot"),
     "shard split": ("split",),
     "shard replicas move": ("move", "shard move"),
-    "shard transfer-leader": ("leader", "move-leader"),
+    "shard transfer-leader": ("leader", "move-leader", "shard leader", "cluster failover"),
     "jobs list --ended": ("jobs history",),
     "namespace": ("select", "ns"),
     "backup": ("snapshot",),
     "backup save": ("save", "bgsave", "backup create"),
+    "backup verify": ("backup status",),
     "backup restore": ("restore",),
     "auth": ("acl", "rbac"),
     "auth login": ("login",),
@@ -67,6 +71,8 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "dev": ("demo", "stop", "kill", "ps", "logs"),
     "shell": ("cli", "repl", "console", "interactive"),
     "help": ("man", "doc", "docs"),
+    "help membership": ("grow-and-shrink", "replica-count", "node-lost", "stuck-change"),
+    "help ports": ("tls", "ssl"),
     "--version": ("version",),
     "--completion SHELL": ("completion",),
 }
@@ -79,6 +85,27 @@ VERBS = (
     ("show", "get", "describe", "info"),
 )
 """Verbs that mean the same in any group. The first one that the group has is suggested."""
+
+OPTION_SYNONYMS = {
+    "--cacert": "--tls-ca",
+    "--cert": "--tls-cert",
+    "--key": "--tls-key",
+    "-p": "--endpoints",
+    "-w": "--output",
+    "--write-out": "--output",
+    "--expected-file": "--if-value-file",
+    "--confirm": "--yes",
+}
+"""Options of etcdctl, redis-cli and earlier releases, each with the one to use."""
+
+_REDIS_ONLY = re.compile(
+    r"hm?[gs]et\w*|h(del|keys|vals|incrby)|b?[lr](push|pop)|smembers|[hlsxz](add|rem|len|card|range|scan)|eval|publish",
+    re.IGNORECASE,
+)
+"""Matches the common Redis commands that have no counterpart here."""
+
+_SIMILARITY_MIN = 0.65
+"""The least similarity of a typo to its command: `gte` has 0.67 to `get`, and `promote` has 0.62 to `remove`."""
 
 _MEANT = {name: line for line, names in SYNONYMS.items() for name in names}
 
@@ -101,10 +128,12 @@ def subcommand_names(ctx: click.Context, words: Sequence[str]) -> list[str]:
 
 
 def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) -> str:
-    """Returns a question that names the command which `words` probably mean, or an empty string.
+    """Returns a sentence that names what `words` probably mean, or an empty string.
 
     The words are corrected one by one, so `member add` leads to `node join`. `typos` allows a guess by spelling.
     """
+    if _REDIS_ONLY.fullmatch(words[0]):
+        return "Send it with a Redis client: see `raftcache help redis`."
     path: list[str] = []
     for word in words:
         names = subcommand_names(ctx, path)
@@ -112,11 +141,21 @@ def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) 
             break
         if meant := _by_meaning(ctx, path, word.lower()):
             path = meant
-        elif typos and (near := difflib.get_close_matches(word, names, n=1, cutoff=0.6 if path else 0.5)):
+        elif typos and (near := difflib.get_close_matches(word, names, n=1, cutoff=_SIMILARITY_MIN)):
             path += near
         else:
             break
     return "" if path == list(words[: len(path)]) else f"Did you mean `raftcache {' '.join(path)}`?"
+
+
+def suggest_option(error: click.NoSuchOption) -> None:
+    """Replaces the guesses by spelling in `error` with the option's synonym, if the command takes that."""
+    assert error.ctx is not None, error.option_name
+    command = error.ctx.command
+    own = {name for parameter in command.params for name in parameter.opts}
+    meant = OPTION_SYNONYMS.get(error.option_name, "")
+    if meant in own or (isinstance(command, click.Group) and meant in SHARED_OPTIONS):
+        error.possibilities = [meant]
 
 
 def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:

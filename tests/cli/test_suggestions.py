@@ -25,6 +25,11 @@ from tests.framework.cli.shell import Run
         ("leader transfer 1", "shard transfer-leader"),
         ("log dump data", "debug log"),
         ("help login", "auth login"),
+        ("help node-lost", "help membership"),
+        ("help tls", "help ports"),
+        ("gte k", "get"),
+        ("mset a b", "put"),
+        ("cluster meet a 7401", "node join"),
     ],
 )
 def test_a_guess_is_answered_with_the_whole_command(typed: str, meant: str, run: Run) -> None:
@@ -45,3 +50,34 @@ def test_a_word_without_a_match_points_to_the_help_of_its_group(run: Run) -> Non
     """The command that deletes keys is not offered to somebody who wants to delete a backup."""
     told = run("backup", "del", "old").stderr
     assert ("Did you mean" in told, " backup --help" in told or " backup -h" in told) == (False, True)
+
+
+@pytest.mark.parametrize("typed", ["hset h f v", "HDEL h f", "lpush l v", "sadd s m", "zrange z 0 1", "eval x 0"])
+def test_a_command_that_only_the_redis_port_has_points_there(typed: str, run: Run) -> None:
+    """By spelling, HDEL would lead to `del`, which deletes whole keys."""
+    told = run(*typed.split()).stderr
+    assert (False, True) == ("Did you mean" in told, "`raftcache help redis`" in told)
+
+
+@pytest.mark.parametrize(("typed", "wrong"), [("member promote n4", "remove"), ("compact 5", "namespace")])
+def test_a_few_common_letters_are_no_typo(typed: str, wrong: str, run: Run) -> None:
+    """Somebody who wants to promote a node is not told to remove it."""
+    assert wrong not in run(*typed.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "ending"),
+    [
+        ("--cacert ca.crt get k", "Did you mean '--tls-ca'?"),
+        ("get k --cacert=ca.crt", "Did you mean '--tls-ca'?"),
+        ("node list -w json", "Did you mean '--output'?"),
+        ("-p 7400 get k", "Did you mean '--endpoints'?"),
+        ("put k v --expected-file f", "Did you mean '--if-value-file'?"),
+        ("debug recover --confirm 1", "Did you mean '--yes'?"),
+        ("serve -p 7400", "No such option '-p'."),
+        ("get k --prefix", "deletes."),
+    ],
+)
+def test_an_option_of_another_tool_or_release_is_answered_with_ours(typed: str, ending: str, run: Run) -> None:
+    """It is named only if the command has it. By spelling, `--cacert` would lead to the client's own certificate."""
+    assert run(*typed.split()).stderr.rstrip().endswith(ending)

@@ -252,6 +252,7 @@ class TextCommand(click.Command):
                 hint = "If it belongs to the program, write -- before the program."
             elif error.option_name == "--prefix":
                 hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del --prefix PREFIX` deletes."
+                error.possibilities = None
             message = f"{error.message} {hint}"
             raise click.NoSuchOption(error.option_name, message, error.possibilities, ctx) from None
 
