@@ -71,6 +71,9 @@ _WHAT_TO_USE = {
 }
 """Advice for the settings that were removed or that people expect, by a pattern of their names."""
 
+_CLUSTER_PREFIXES = ("cluster", "replicas", "read-leases", "heal", "balance", "split", "client-cache", "jobs")
+"""The first words of the cluster's settings, which a higher layer declares. A test checks that none is missing."""
+
 
 @dataclass(frozen=True, slots=True)
 class RawSetting:
@@ -145,6 +148,7 @@ def as_environment(config: Config) -> dict[str, str]:
 def parse_assignment(text: str) -> tuple[str, str]:
     """Splits `section.key=value`, an argument of `--set`, at its equals sign. Raises: `ConfigError`."""
     path, equals, value = text.partition("=")
+    _refuse_cluster_setting(path, where="command line")
     if equals and (hint := _suggest_section(path)):
         raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
     if not equals or path.count(".") != 1:
@@ -243,8 +247,15 @@ def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting
     return found
 
 
+def _refuse_cluster_setting(path: str, *, where: str) -> None:
+    """Raises a `ConfigError` that names the command to use, if `path` belongs to the settings of the cluster."""
+    if path.partition(".")[0].replace("_", "-") in _CLUSTER_PREFIXES:
+        raise _error(path, where, "a node does not read the settings of the whole cluster; use `raftcache cluster set`")
+
+
 def _require_section(section: str, *, where: str) -> None:
     """Raises a `ConfigError` with a suggestion if there is no section of this name. `where` describes the source."""
+    _refuse_cluster_setting(section, where=where)
     if section not in section_names():
         names = list(public_fields())
         hint = _suggest_similar(section, names)

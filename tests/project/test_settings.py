@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.catalog.settings import PUBLIC_SETTINGS, SETTINGS, defaults_as_text
 from raftcache.cli.cluster.settings import set_
-from raftcache.config.load import load, public_fields, section_fields, section_names
+from raftcache.config.load import load, parse_assignment, public_fields, section_fields, section_names
 from raftcache.config.settings import SettingType, setting_of
 from raftcache.errors import ConfigError
 
@@ -82,3 +82,14 @@ def test_a_removed_or_unknown_setting_is_refused_with_advice(tmp_path: Path, nam
     path.write_text(f'{name} = "x"')
     with pytest.raises(ConfigError, match=rf"{name} .*node\.toml.*no such setting.*{advice}"):
         load(path=path)
+
+
+@pytest.mark.parametrize("name", [*PUBLIC_SETTINGS, "cluster.replicas"])
+def test_a_node_that_is_given_a_setting_of_the_cluster_names_the_command(tmp_path: Path, name: str) -> None:
+    """The reference lists both kinds on one page, so people try them in the file and with `--set`."""
+    path = tmp_path / "node.toml"
+    path.write_text(f'{name} = "5"')
+    with pytest.raises(ConfigError, match="raftcache cluster set"):
+        load(path=path)
+    with pytest.raises(ConfigError, match="raftcache cluster set"):
+        load(flags=dict([parse_assignment(f"{name}=5")]))
