@@ -64,9 +64,10 @@ VOLUME /var/lib/raftcache
 # With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
-# Liveness only: a restart does not help a node without quorum. With tls.cert, let HEALTHCHECK_URL begin with
-# https. The check sends no secret, so it need not verify the certificate.
+# Liveness only: a restart does not help a node without quorum. The check tries HTTPS first, because a port
+# with TLS logs each plain request. It sends no secret, so it need not verify the certificate. It has no certificate
+# of its own: write tls.client_auth = "required, admin=off" if clients need one.
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s --retries=3 \
-    CMD ["python", "-c", "import os, ssl, urllib.request as u; u.urlopen(os.environ['HEALTHCHECK_URL'], timeout=5, context=ssl._create_unverified_context())"]
+    CMD ["python", "-c", "import os, ssl, urllib.request as u\nurl = os.environ['HEALTHCHECK_URL']\ntry: u.urlopen(url.replace('http:', 'https:'), timeout=5, context=ssl._create_unverified_context())\nexcept OSError: u.urlopen(url, timeout=5)"]
 ENTRYPOINT ["raftcache"]
 CMD ["serve"]

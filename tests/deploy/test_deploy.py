@@ -1,9 +1,12 @@
 """The files in deploy/ pass their linters and agree with the code that they start."""
 
+import asyncio
+import json
 import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +16,8 @@ import yaml
 from raftcache.config.load import load
 from raftcache.config.ports import advertised
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
+from tests.framework.network.admin_port import node_pages, serving
+from tests.framework.network.certificates import Authority
 
 UNIT = DEPLOY / "raftcache.service"
 
@@ -150,6 +155,24 @@ def test_the_image_sets_what_the_tests_here_take_for_granted() -> None:
         assert f"{name}={value}" in text
     assert "USER 10001:10001" in text
     assert "STOPSIGNAL SIGTERM" in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_the_health_check_of_the_image_works_with_and_without_tls(has_tls: bool, tmp_path: Path) -> None:
+    """One certificate switches the admin port to HTTPS too. The check fails once the port is closed."""
+    (command,) = re.findall(r"^ +CMD (.*)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
+    cert, key = Authority().issue("n1").write(tmp_path / "n1")
+
+    async def check(number: int) -> int:
+        url = environment_of_the_image()["HEALTHCHECK_URL"].replace("7402", str(number))
+        arguments = [sys.executable, *json.loads(command)[1:]]
+        return await asyncio.to_thread(subprocess.call, arguments, env={"HEALTHCHECK_URL": url})
+
+    config = load(flags={"tls.cert": f"admin={cert}", "tls.key": key} if has_tls else {})
+    async with serving(node_pages(), config) as port:
+        assert 0 == await check(port.address[1])
+    assert 1 == await check(port.address[1])
 
 
 def test_every_file_for_the_image_exists_and_is_sent_to_the_builder() -> None:
