@@ -13,7 +13,7 @@ Rules of this file:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import TracebackType
 from typing import Protocol, TypeVar, cast
@@ -144,7 +144,8 @@ class AdminClient:
         for endpoint in untried[untried.index(self._endpoints[0]) + 1 :]:
             if widest.failure_tolerance >= 0:
                 break
-            result = self._call(endpoint, request, min(self.seconds_left, RESPONSE_SECONDS_MAX))
+            can_fail_over = endpoint != self._endpoints[-1]
+            result = self._call(endpoint, request, min(self.seconds_left, RESPONSE_SECONDS_MAX), can_fail_over)
             if not isinstance(result, CallFailure) and _view_rank(result) > _view_rank(widest):
                 widest = result
                 self._prefer(endpoint)
@@ -178,9 +179,9 @@ class AdminClient:
         """
         while True:
             failed: list[CallFailure] = []
-            for endpoint in self._endpoints:
+            for endpoint, can_fail_over in self._attempts(failed):
                 seconds = self.seconds_left
-                result = self._call(endpoint, request, seconds)
+                result = self._call(endpoint, request, seconds, can_fail_over)
                 if not isinstance(result, CallFailure):
                     return result
                 if result.timed_out and not result.definite:
@@ -235,10 +236,9 @@ class AdminClient:
     def _read(self, request: AdminRequest[Response]) -> Response:
         """Tries one endpoint after the other, returns the first response, and prefers that endpoint from then on."""
         failed: list[CallFailure] = []
-        for endpoint in list(self._endpoints):
-            last = endpoint == self._endpoints[-1]
-            seconds = self.seconds_left if last else min(self.seconds_left, RESPONSE_SECONDS_MAX)
-            result = self._call(endpoint, request, seconds)
+        for endpoint, can_fail_over in self._attempts(failed):
+            seconds = min(self.seconds_left, RESPONSE_SECONDS_MAX) if can_fail_over else self.seconds_left
+            result = self._call(endpoint, request, seconds, can_fail_over)
             if not isinstance(result, CallFailure):
                 self._prefer(endpoint)
                 return result
@@ -247,6 +247,19 @@ class AdminClient:
                 raise result.error
             failed.append(result)
         raise self._no_response_error(failed)
+
+    def _attempts(self, failed: list[CallFailure]) -> Iterator[tuple[str, bool]]:
+        """Yields the endpoints to try, each with whether to fail over if it is slow. The caller fills `failed`.
+
+        If no endpoint is reachable, the link may just be slow. So those that were not waited for get a second attempt.
+        """
+        *others, last = self._endpoints
+        for endpoint in others:
+            yield endpoint, True
+        yield last, False
+        for endpoint in others:
+            if self.seconds_left >= RESPONSE_SECONDS_MAX and all(failure.unreachable for failure in failed):
+                yield endpoint, False
 
     def _read_metadata(self, request: AdminRequest[Response]) -> Response:
         """Reads from the endpoint that sees most of the cluster, because a node that is cut off has stale metadata."""
@@ -259,11 +272,11 @@ class AdminClient:
         self._endpoints.remove(endpoint)
         self._endpoints.insert(0, endpoint)
 
-    def _call(self, endpoint: str, request: AdminRequest[Response], seconds: float) -> Response | CallFailure:
+    def _call(
+        self, endpoint: str, request: AdminRequest[Response], seconds: float, can_fail_over: bool
+    ) -> Response | CallFailure:
         """Sends one call to one endpoint with a timeout of `seconds`. A failure is returned, not raised."""
-        call = ClientCall(
-            endpoint, _METHODS[type(request)], request, seconds, self._cluster, endpoint != self._endpoints[-1]
-        )
+        call = ClientCall(endpoint, _METHODS[type(request)], request, seconds, self._cluster, can_fail_over)
         call.authorization = self._authorization.current()
         result: Response | CallFailure = self._transport.call(call)
         return result

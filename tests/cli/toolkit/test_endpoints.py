@@ -1,4 +1,4 @@
-"""Commands that are given several endpoints, of which the first responds but is partitioned from the other nodes."""
+"""Commands that are given several endpoints, of which the first is far away, or is partitioned from the other nodes."""
 
 from collections.abc import Iterator
 
@@ -7,6 +7,8 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import admin_client as admin_module
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.options import Target
+from raftcache.client.transport import grpcio_transport
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
@@ -83,3 +85,14 @@ def test_a_wait_leaves_a_node_that_is_cut_off_meanwhile(
     cut_off.job, admin.job = admin_pb2.Job(id=7, state="running"), admin_pb2.Job(id=7, state="done")
     result = run("jobs", "show", "7", "--wait", "--timeout", "5s", "--endpoints", f"{cut_off.address},{admin.address}")
     assert ExitCode.OK == result.exit_code, result.output
+
+
+def test_a_distant_node_is_waited_for_if_the_others_are_down(admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connecting to it takes longer than a call waits while it has other endpoints to try."""
+    monkeypatch.setattr(grpcio_transport, "FAILOVER_DELAY_SECONDS", -1.0)
+    target = Target((admin.address, "127.0.0.1:9"), "--endpoints", 60)
+    with admin_module.AdminClient(target) as client:
+        assert client.cluster().healthy
+    with admin_module.AdminClient(target) as client:
+        client.send(admin_pb2.ChangeSettingRequest(name="balance", value="off"))
+    assert 1 == len(admin.changes)
