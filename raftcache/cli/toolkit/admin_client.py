@@ -122,7 +122,8 @@ class AdminClient:
 
         `longer_seconds` extends the retries. Raises: the last error of `ask`.
         """
-        give_up = max(0.0, self.seconds_left - STARTUP_WAIT_SECONDS - longer_seconds)
+        # The last attempt needs time for a response, or its timeout would replace the real reason.
+        give_up = max(2 * RETRY_PAUSE_SECONDS, self.seconds_left - STARTUP_WAIT_SECONDS - longer_seconds)
         while True:
             try:
                 return ask()
