@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from raftcache.cli.suggestions import find_command, suggest_option, suggestion
+from raftcache.cli.suggestions import find_command, suggestion, with_option_synonym
 from raftcache.cli.terminal import colour_choice
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
@@ -153,8 +153,7 @@ class RootGroup(click.Group):
         try:
             return super().parse_args(ctx, self._move_shared_options(ctx, args))
         except click.NoSuchOption as error:
-            suggest_option(error)
-            raise
+            raise with_option_synonym(error) from None
 
     def _move_shared_options(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Returns `args` with the shared options moved behind the subcommand's name, so that `--endpoints a:7400 shard
@@ -186,8 +185,7 @@ class RootGroup(click.Group):
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
-            suggest_option(error)
-            raise
+            raise with_option_synonym(error) from None
         except CliError as failure:
             failure.show()
             ctx.exit(failure.code)

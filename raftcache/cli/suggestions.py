@@ -148,14 +148,15 @@ def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) 
     return "" if path == list(words[: len(path)]) else f"Did you mean `raftcache {' '.join(path)}`?"
 
 
-def suggest_option(error: click.NoSuchOption) -> None:
-    """Replaces the guesses by spelling in `error` with the option's synonym, if the command takes that."""
+def with_option_synonym(error: click.NoSuchOption) -> click.UsageError:
+    """Returns an error that names the option's synonym if the command takes that, and otherwise `error`."""
     assert error.ctx is not None, error.option_name
     command = error.ctx.command
     own = {name for parameter in command.params for name in parameter.opts}
     meant = OPTION_SYNONYMS.get(error.option_name, "")
     if meant in own or (isinstance(command, click.Group) and meant in SHARED_OPTIONS):
-        error.possibilities = [meant]
+        return click.UsageError(f"No such option {error.option_name!r}. Did you mean {meant!r}?", error.ctx)
+    return error
 
 
 def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:

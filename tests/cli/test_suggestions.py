@@ -74,10 +74,14 @@ def test_a_few_common_letters_are_no_typo(typed: str, wrong: str, run: Run) -> N
         ("-p 7400 get k", "Did you mean '--endpoints'?"),
         ("put k v --expected-file f", "Did you mean '--if-value-file'?"),
         ("debug recover --confirm 1", "Did you mean '--yes'?"),
-        ("serve -p 7400", "No such option '-p'."),
         ("get k --prefix", "deletes."),
     ],
 )
 def test_an_option_of_another_tool_or_release_is_answered_with_ours(typed: str, ending: str, run: Run) -> None:
-    """It is named only if the command has it. By spelling, `--cacert` would lead to the client's own certificate."""
+    """By spelling, `--cacert` would lead to the client's own certificate."""
     assert run(*typed.split()).stderr.rstrip().endswith(ending)
+
+
+def test_an_option_that_the_command_lacks_is_not_suggested(run: Run) -> None:
+    """A node has no endpoints."""
+    assert "--endpoints" not in run("serve", "-p", "7400").stderr

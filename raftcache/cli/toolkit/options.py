@@ -245,6 +245,7 @@ class TextCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
+            guesses = error.possibilities
             hint = "If it is a key or a value, write -- before it."
             if error.option_name in ("--password", "--token"):
                 hint = "No option takes a secret, because others could read it in the process list."
@@ -252,9 +253,9 @@ class TextCommand(click.Command):
                 hint = "If it belongs to the program, write -- before the program."
             elif error.option_name == "--prefix":
                 hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del --prefix PREFIX` deletes."
-                error.possibilities = None
+                guesses = None
             message = f"{error.message} {hint}"
-            raise click.NoSuchOption(error.option_name, message, error.possibilities, ctx) from None
+            raise click.NoSuchOption(error.option_name, message, guesses, ctx) from None
 
 
 def key_option(function: Decorated) -> Decorated:
