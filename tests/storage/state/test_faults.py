@@ -167,8 +167,10 @@ def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk
     assert replica.store.open() is not None
 
 
-def test_failed_checkpoint_retains_nothing(disk: SimulatedDisk, replica: Replica) -> None:
-    """After a checkpoint has failed, later ones still let the file reuse its pages."""
+def test_failed_snapshot_and_checkpoint_retain_nothing(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
+    """After both have failed, later checkpoints still let the file reuse its pages."""
+    disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
+    assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
     disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json.tmp")
     assert isinstance(replica.try_checkpoint(), StorageFull)
     sizes = []

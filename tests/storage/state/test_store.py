@@ -4,8 +4,11 @@ import errno
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
@@ -369,3 +372,33 @@ def test_verification_of_a_replaced_checkpoint_has_no_result(home: Home, replica
     home.loop.run_until(lambda: bool(results))
 
     assert isinstance(results[0], Unavailable)
+
+
+def test_intact_copy_of_another_state_is_not_sent(home: Home, replica: Replica) -> None:
+    """Valid checksums are not enough: a snapshot must hold the state that its checkpoint describes."""
+    store = replica.store
+    other = msgspec.structs.replace(store._require_manifest().checkpoint, state_hash="0" * 32)
+    begin = partial(store.state_copies.begin_snapshot, other, store._retained, uses_reserve=False)
+
+    assert isinstance(home.loop.result_of(begin), Corruption)
+
+
+def test_the_named_one_of_two_received_snapshots_is_installed(home: Home, replica: Replica) -> None:
+    """With the older one, the replica would lack entries that Raft counts as applied."""
+    follower = blank(home)
+    finished(follower.receive(replica.snapshot()))
+    replica.put(b"a", b"newer")
+    replica.checkpoint()
+    follower.install(replica.snapshot())
+
+    assert (replica.meta, b"newer") == (follower.meta, follower.get(b"a"))
+
+
+@pytest.mark.parametrize("home", ["lmdb"], indirect=True)
+def test_copy_for_a_backup_has_the_records_that_were_not_committed_yet(home: Home, replica: Replica) -> None:
+    """A flush of the state machine leaves its records in an open transaction of the database."""
+    replica.put(b"b", b"the latest write")
+    replica.machine.flush()
+    with closing(home.loop.result_of(replica.store.state_copies.begin_backup_copy)) as copy:
+        copy._file.seek(0)
+        assert b"the latest write" in copy._file.read()
