@@ -79,6 +79,7 @@ def test_local_fields_stay_on_their_node() -> None:
         op.KeepAlive(-1),
         op.KeepAlive(1 << 64),
         op.OpenSession(op.Requester(1 << 32)),
+        op.AbortSplit(1 << 32),
         op.Transaction(then=(op.Touch(b"k", -1),)),
         op.PutMany([], []),
         op.PutMany([b"k"], []),

@@ -140,3 +140,22 @@ def test_newer_section_is_refused_with_both_versions() -> None:
     encoded = encode((ShardId(1), TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))))
     with pytest.raises(UnsupportedVersion, match="version 3, and this release knows versions up to 2"):
         decode_section(bytes([SECTION.version + 1]) + encoded[1:])
+
+
+def test_the_tags_and_fields_of_messages_are_unchanged() -> None:
+    """Messages carry no names, so another release would misread a moved field. A change needs a new peer protocol."""
+    expected = {
+        1: "previous_index previous_term commit entries",
+        2: "index rejected hint_index hint_term",
+        3: "commit read_position caught_up needs_snapshot",
+        4: "read_position state_unverified",
+        5: "last_index last_term pre transfer",
+        6: "granted pre",
+        7: "meta",
+        8: "",
+        9: "context",
+        10: "context index time_ms",
+        11: "min_index",
+    }
+    actual = {kind.__struct_config__.tag: kind.__struct_fields__ for kind in typing.get_args(Message)}
+    assert {tag: ("to", "from_", "term", *names.split()) for tag, names in expected.items()} == actual

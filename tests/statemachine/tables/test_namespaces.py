@@ -286,3 +286,14 @@ def test_bytes_counted_are_within_a_tenth_of_the_pages_used(value_bytes: int, tm
     used = pages.live_bytes()
     pages.close()
     assert pytest.approx(used, rel=0.1) == shard.machine.namespaces.usage(0).record_bytes
+
+
+def test_a_bulk_delete_from_before_a_rename_stays_refused() -> None:
+    """The client repeats it under a new sequence number, so a late attempt must fail even with the new epoch."""
+    shard, deletes = Shard(), DeleteKeys(pack_key(b"k"), RENAMED)
+    shard.allocate(QuotaShare(Namespace(RENAMED, "renamed", renamed_epoch=5)))
+    command = Command(deletes, slot_for(deletes), SessionStamp(shard.open(), 1, 1))
+    for epoch in (4, 5):
+        (result,) = shard.apply(encode_batch([command], proposed_ms=0, namespaces_epoch=epoch))
+        assert isinstance(result, Failure)
+        assert "NAMESPACE_CHANGED" == result.reason

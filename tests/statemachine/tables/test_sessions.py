@@ -615,3 +615,14 @@ def test_opening_sessions_among_many_users_pauses_the_entry() -> None:
     shard.run(*[OpenSession(Requester(UserId(user))) for user in range(200)])
     data = encode_batch([Command(OpenSession(), SHARD_WIDE)] * 10, proposed_ms=0)
     assert 1 == len(shard.machine.apply(Index(shard.machine.applied_index + 1), TERM, data, 100 << 10))
+
+
+def test_sequence_numbers_above_32_bits_survive_a_reload(shard: Shard) -> None:
+    """A busy session reaches them within a day. It keeps its replies, and refuses what was acknowledged."""
+    session, number = shard.open(), 1 << 32
+    acknowledged, latest = (SessionStamp(session, each, each) for each in (number, number + 1))
+    shard.one(Increment(b"n"), acknowledged)
+    first = shard.one(Increment(b"n"), latest)
+    shard.reload()
+    assert "SESSION_WINDOW" == shard.refused(Increment(b"n"), acknowledged).reason
+    assert (first, b"2") == (shard.one(Increment(b"n"), latest), shard.value(b"n"))
