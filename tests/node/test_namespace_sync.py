@@ -16,7 +16,7 @@ from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
-from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, RevokeLease, WriteResult
+from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, PutMany, RevokeLease, WriteResult
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.gateway.redis_servers import RedisServers
@@ -378,3 +378,42 @@ def test_a_new_limit_needs_no_such_link_either() -> None:
     assert b"OK" == wire.call("CONFIG SET maxmemory 1mb")
     number = scene.third.engine.metadata.namespaces.named(NAME).number
     assert 1 << 20 == scene.leader.replica().machine.namespaces.shares[number].bytes_max
+
+
+def test_puts_from_before_and_after_a_conversion_are_not_grouped() -> None:
+    """They wait for the same session and name the same namespace number, but a group has only one epoch."""
+    scene, epochs = Scene(), {}
+    early, late = scene.servers.connect(scene.third), scene.servers.connect(scene.third)
+    before = scene.third.engine.metadata.namespaces.epoch
+
+    def record(call: Any) -> bool:
+        for request in decode_requests(call.payload, 0)[1] if call.kind == FORWARD.number else []:
+            if isinstance(request.operation, (Put, PutMany)):
+                for access in request.operation.accesses():
+                    epochs.setdefault(access.lo, request.namespaces_epoch)
+        return False
+
+    scene.nodes.hold_calls = lambda call: call.kind == FORWARD.number and not scene.nodes.held
+    early.send("SET early 1")
+    scene.nodes.run()
+    (open_session,) = scene.nodes.held
+    scene.convert()
+    late.call("SELECT 2")
+    late.send("SET late 1")
+    scene.nodes.run()
+    scene.nodes.hold_calls = record
+    scene.nodes.let_go(open_session)
+    assert [b"OK", b"OK"] == early.replies(1) + late.replies(1)
+    assert {b"early": before, b"late": scene.third.engine.metadata.namespaces.epoch} == epochs
+    assert [b"late", b"price"] == sorted(scene.old_keys())
+
+
+def test_merged_puts_with_different_results_are_not_repeated_together() -> None:
+    """The node must not take their error for a refusal without effect, and retry them until their deadline."""
+    scene, sent = Scene(), []
+    scene.admin("change", NAME, NamespaceChange(keys_max=2))
+    wire = scene.servers.connect(scene.third)
+    scene.nodes.hold_calls = sent.append
+    assert [True, False, False] == [reply == b"OK" for reply in wire.pipeline("SET a 1", "SET b 1", "SET c 1")]
+    requests = [each for call in sent if call.kind == FORWARD.number for each in decode_requests(call.payload, 0)[1]]
+    assert 1 == sum(isinstance(each.operation, PutMany) for each in requests)

@@ -19,7 +19,7 @@ from raftcache.client.transport import grpcio_transport
 from raftcache.client.transport.grpcio_transport import GrpcioTransport
 from raftcache.client.transport.http2.tls import client_context
 from raftcache.errors import ConfigError, Unauthenticated
-from raftcache.net.http2.errors import REFUSED_STREAM
+from raftcache.net.http2.errors import CANCEL, REFUSED_STREAM
 from raftcache.net.http2.stream import Http2Stream
 from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, WHO_KNOWS, call, outcome
 from tests.framework.network.certificates import Authority
@@ -88,17 +88,18 @@ async def test_a_connection_is_kept_until_a_call_gets_no_response() -> None:
     assert 2 == len(node.peers)
 
 
-async def test_a_refused_stream_has_no_effect() -> None:
-    """The node has not begun such a call, so its outcome must not count as unknown."""
+@pytest.mark.parametrize(("code", "expected"), [(REFUSED_STREAM, NO_EFFECT), (CANCEL, WHO_KNOWS)])
+async def test_only_a_refused_stream_has_no_effect(code: int, expected: object) -> None:
+    """The node has not begun such a call. After any other reset, it may have executed it."""
     async with wire_node() as node:
 
-        def refuse(peer: Peer, stream: Http2Stream) -> None:
-            peer.http2.reset(stream, REFUSED_STREAM)
+        def reset(peer: Peer, stream: Http2Stream) -> None:
+            peer.http2.reset(stream, code)
 
         with closing(GrpcioTransport(OPTIONS)) as transport:
             assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
-            node.on_event = when_complete(refuse)
-            assert NO_EFFECT == outcome(await asyncio.to_thread(transport.call, call(node.endpoint)))
+            node.on_event = when_complete(reset)
+            assert expected == outcome(await asyncio.to_thread(transport.call, call(node.endpoint)))
 
 
 async def test_the_authority_is_the_given_one_or_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

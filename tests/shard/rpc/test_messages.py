@@ -1,5 +1,8 @@
 """The RPCs that a running node serves, fed with requests that no correct node sends."""
 
+import re
+from pathlib import Path
+
 import pytest
 from msgspec import msgpack
 
@@ -9,7 +12,7 @@ from raftcache.node.status import NODE_STATUS
 from raftcache.shard.raft_groups.replica_gc import led_groups
 from raftcache.shard.rpc import messages
 from raftcache.shard.rpc.bootstrap import INIT_NODE, JOIN_CLUSTER
-from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.declaration import BOOTSTRAP_RPCS, Rpc
 from tests.framework.nodes.cluster import SHARD, InProcessCluster
 
 RPCS = {name: rpc for name, rpc in vars(messages).items() if isinstance(rpc, Rpc)}
@@ -70,3 +73,14 @@ def test_endlessly_nested_metadata_is_refused(rpc: Rpc[bytes, None], epoch: byte
     outcomes: list[bytes | RaftCacheError] = []
     node.server.env.rpc.on_request(NodeId(9), rpc.number, epoch + b'{"x":' + b"[" * 100_000, outcomes.append)
     assert [True] == [isinstance(outcome, RaftCacheError) for outcome in outcomes]
+
+
+def test_only_the_rpcs_of_init_and_join_are_open_to_nodes_of_no_cluster() -> None:
+    """The number of an RPC decides that, so no other module may take one from that range."""
+    open_modules = {
+        path.name
+        for path in (Path(__file__).parents[3] / "raftcache").rglob("*.py")
+        for number in re.findall(r"Rpc\(\s*(\d+)", path.read_text())
+        if int(number) in BOOTSTRAP_RPCS
+    }
+    assert {"bootstrap.py"} == open_modules
