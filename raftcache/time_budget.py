@@ -165,7 +165,7 @@ class SharedBudget:
         for lack of time, until the new time is used up.
         """
         self._running = self._just_resumed = False
-        if not self._waiting:
+        if not self._waiting.groups:
             return
         self._start_turn()
         for _ in range(len(self._waiting)):

@@ -71,8 +71,7 @@ class NodePeerHandler:
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
         """Delivers a peer's Raft messages to this node's replicas, or drops them if none are running yet."""
-        engine = self._engine
-        if engine is not None:
+        if self.node is not None and (engine := self.node.engine) is not None:
             engine.on_messages(from_node, messages)
 
     def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
