@@ -60,6 +60,7 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     bad_addresses = [*_check_addresses(config), *_check_advertised(config)]
     yield from bad_addresses
     yield from _check_tls(config)
+    yield from _check_redis_tls(config)
     yield from _check_client_auth(config)
     yield from _check_exposure(config)
     if not bad_addresses:
@@ -282,6 +283,17 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
             if value and port not in in_effect:
                 where = f"listen.{port}" if port else "any port"
                 yield ConfigViolation(f"tls.{name}", f"{value} has no effect on {where}; it needs {needs}")
+
+
+def _check_redis_tls(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for each Redis port that `tls.cert` leaves out, although it secures the gRPC port."""
+    named = parse_per_port(config.tls.cert)
+    if named.get("client") and ALL_PORTS not in named:
+        for port in ("redis", "redis_cluster"):
+            if getattr(config.listen, port) and port not in named:
+                yield ConfigViolation(
+                    "tls.cert", f"client= does not cover listen.{port}; add {port}=FILE, or {port}=off"
+                )
 
 
 def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:

@@ -134,3 +134,13 @@ def test_advertised_addresses_default_to_the_listeners() -> None:
     """Advertised addresses default to the listeners' addresses, so one machine needs no second setting."""
     listen = Config().listen
     assert listen.client == advertised(listen, "client")
+
+
+@pytest.mark.parametrize("port", ["redis", "redis_cluster"])
+def test_a_redis_port_beside_a_secured_client_port_is_plain_only_on_request(port: str) -> None:
+    """`client=` reads as if it covered all clients, and a plain Redis port would serve the same cluster to anybody."""
+    flags = TLS | {f"listen.{port}": "127.0.0.1:7000", "tls.client_auth": "required"}
+    with pytest.raises(ConfigError, match=f"{port}=off"):
+        load(flags=flags | {"tls.cert": "client=a.pem"})
+    for cert in (f"client=a.pem, {port}=off", f"client=a.pem, {port}=a.pem", "b.pem, client=a.pem"):
+        load(flags=flags | {"tls.cert": cert})
