@@ -26,11 +26,11 @@ LINES_PER_KIND_MAX: Final = 2_000
 LINES_PER_HOST_MAX: Final = 200
 """The most lines of one `AuditKind` about one host in one rate-limit window. `CHANGE` lines are exempt."""
 REPEATS_MAX: Final = 10
-"""The most records with the same user, host, action and result that are written in one window. It does not limit
-changes that have taken effect, or may have.
+"""The most records with the same user, host, action and result that are written in one rate-limit window. `CHANGE`
+records are exempt if the change succeeded or its outcome is unknown.
 """
 TEXT_LENGTH_MAX: Final = 512
-"""The most characters of one field of a line. Clients choose some of them, so the rest is cut off."""
+"""The most characters in one field of a line. Longer fields are truncated, because clients supply some of the text."""
 
 
 class AuditKind(StrEnum):
@@ -43,7 +43,7 @@ class AuditKind(StrEnum):
     REFUSAL = "refusal"
     """A request was refused, because its client is not signed in or lacks a right."""
     CHANGE = "change"
-    """The client was allowed to try to change the cluster, a namespace or access control, or to make a backup. The line
+    """An authorized client tried to make a backup, or to change the cluster, a namespace or access control. The line
     has the result.
     """
 
@@ -60,9 +60,9 @@ class AuditLog:
         self._node = node
         self._window_ends_ns = clock.monotonic_ns() + WINDOW_NS
         self._written: dict[tuple[AuditKind, str], int] = {}
-        """The number of lines in the current window, by kind and user. The user is "" except for changes."""
+        """The number of lines in the current window, by kind and user. The user is "" unless the kind is `CHANGE`."""
         self._written_by_host: dict[tuple[AuditKind, str], int] = {}
-        """The number of lines of each kind and host in the current window. Changes are not counted."""
+        """The number of lines of each kind and host in the current window. `CHANGE` lines are not counted."""
         self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
         """How often each combination of kind, user, host, action and result has occurred in the current window."""
         self._dropped = dict.fromkeys(AuditKind, 0)

@@ -43,9 +43,9 @@ from raftcache.errors import (
 from raftcache.ids import NO_USER, NODE_ADMIN, UserId
 
 DEFAULT_USER: Final = "default"
-"""The user that a Redis client names when it gives only a password."""
+"""The user name that is assumed when a Redis client gives only a password."""
 NODE_ADMIN_NAME: Final = "(node admin)"
-"""The name under which a client appears that signed in with a secret of the node itself. No user can have it."""
+"""The user name shown for a client that signed in with a secret of the node itself. No real user can have it."""
 
 _NOT_SIGNED_IN: Final = (
     "access control is on, and the request has no credentials: give a user and password, a token or a client "
@@ -77,7 +77,7 @@ class TableState(Enum):
     """The node has lost its copy, and does not even know whether access control is on."""
     NO_CLUSTER = "no cluster"
     """The node requires clients to sign in, but has no copy because it belongs to no cluster yet. It may be about to
-    replace a node that has lost its data, whose clients already come with valid credentials.
+    replace a node that has lost its data, so clients of the old node may already connect with valid credentials.
     """
 
 
@@ -120,16 +120,16 @@ class Authorizer:
         self._clock = clock
         self._verifier = verifier
         self._permissions: dict[str, Permissions] = {}
-        """The permissions of the users who have signed in, by name. They are kept until the user or a role of it changes."""
+        """The cached permissions of signed-in users, by name. A change to the user or its roles drops the entry."""
         self._permissions_by_roles: dict[tuple[str, ...], Permissions] = {}
-        """Maps role names to the merged permissions that users with these roles share. A new table empties it."""
+        """Caches the merged permissions for each combination of role names. It is cleared when the table changes."""
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
         self._subscribers: dict[Callable[[], None], None] = {}
         self._announced_generation = 0
         self._unannounced: list[Callable[[], None]] = []
-        """The subscribers that have yet to hear of the last change of rights. They are called from the end."""
+        """The subscribers that have not been told of the last change of rights yet, in reverse order of calling."""
         self._hold_from_ns = 0
         """The monotonic time from which requests wait for the next call of `hold_from`, or 0 for never."""
         self._holding = False
@@ -155,7 +155,7 @@ class Authorizer:
         self.generation += 1
 
     def _permissions_unchanged_by(self, table: AuthTable) -> dict[str, Permissions]:
-        """Returns the cached permissions of those users who are the same in the new `table`, as are their roles."""
+        """Returns the cached permissions that stay valid, because `table` changes neither the user nor its roles."""
         old = self.table
         # A patch keeps the objects that it does not change, so most comparisons end at the identity.
         changed = {name for name, role in old.roles.items() if not _same(role, table.roles.get(name))}
@@ -189,10 +189,11 @@ class Authorizer:
                 callback()
 
     def hold_from(self, time_ns: int) -> None:
-        """Lets held requests go on, and holds those that arrive after the monotonic time `time_ns`, unless that is 0.
+        """Releases the held requests, and sets the monotonic time `time_ns` from which requests are held again. 0 means
+        never.
 
-        Each tick moves that time ahead, so only a paused process gets past it. It then holds the requests that have
-        arrived during the pause, even if it reads them before its next tick.
+        Each tick moves that time ahead, so the clock reaches it only if the process was paused. Requests that arrived
+        during the pause are then held, even if the process reads them before its next tick.
         """
         self._hold_from_ns, self._holding = time_ns, False
         for _ in range(len(self._held)):
@@ -215,8 +216,9 @@ class Authorizer:
         self._subscribers.pop(callback, None)
 
     def preview(self, table: AuthTable) -> "Authorizer":
-        """Returns a second authorizer, for trying out credentials against `table`, which must have the same passwords
-        as the current table. It writes no audit log, but wrong passwords still delay their host's later attempts.
+        """Returns a second authorizer, for trying out credentials against `table`. That table must have the same
+        passwords as the current one. The new authorizer writes no audit log, but a wrong password still delays later
+        attempts from the same host.
         """
         audit = AuditLog(lambda kind, line: None, self._clock)
         other = Authorizer(self._clock, self._verifier, audit, node_secret_digests=self.node_secret_digests)
@@ -300,8 +302,8 @@ class Authorizer:
     def is_reusable(self, login: Login) -> bool:
         """Returns whether a new request with the same credentials may reuse `login`.
 
-        A login whose password was removed is not reusable, because it stays signed out without another check. The same
-        password may be valid again with another salt, for example if its user was deleted and added.
+        It may not if the login's password was removed, because such a login is never checked again. Yet the password
+        may become valid again with another salt, for example if its user is deleted and created again.
         """
         if login.generation != self.generation:
             self._resolve(login)
@@ -383,8 +385,9 @@ class Authorizer:
         return ""
 
     def _claimed_permissions(self, login: Login) -> Permissions:
-        """Returns the unrestricted permissions of a client while access control is off, with the id of the user that it
-        claims to be. That id keeps the client's sessions and leases its own when access control is switched on.
+        """Returns the unrestricted permissions that a client has while access control is off. They carry the id of the
+        user that the client claims to be, so that it still owns its sessions and leases when access control is switched
+        on.
         """
         token = self.table.tokens.get(login.token_id)
         name = token.user if token is not None else login.user or self._user_of_certificate(login)

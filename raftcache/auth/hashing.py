@@ -16,7 +16,7 @@ PASSWORD_BYTES_MIN: Final = 8
 SECRET_BYTES_MAX: Final = 1024
 """The most bytes of a password or token. A longer one is refused without being hashed."""
 TOKEN_PREFIX: Final = b"rct_"
-"""The beginning of every API token, by which nodes tell it from a password, and secret scanners find it."""
+"""The prefix of every API token. It lets nodes tell tokens from passwords, and secret scanners find tokens."""
 NODE_TOKEN_ID: Final = "node"
 """The id of the token in a node's file `admin.token`. No API token has it."""
 
@@ -27,7 +27,9 @@ about 30 ms. A hash records its own parameters, so they can be raised later.
 
 
 def check_new_password(password: bytes) -> None:
-    """Raises `InvalidRequest` if `password` is too short, too long or looks like a token. The message omits it."""
+    """Raises `InvalidRequest` if `password` is too short, too long or looks like a token. The error message never
+    contains the password.
+    """
     if not PASSWORD_BYTES_MIN <= len(password) <= SECRET_BYTES_MAX:
         raise InvalidRequest(
             f"a password has {PASSWORD_BYTES_MIN} to {SECRET_BYTES_MAX} bytes", metadata={"field": "password"}
@@ -49,7 +51,7 @@ def hash_password(password: bytes, *, memory_kib: int = ARGON2_MEMORY_KIB) -> st
 
 
 def matching_hash(password: bytes, hashes: tuple[str, ...]) -> str:
-    """Returns the one of the Argon2 `hashes` that was made from `password`, or "" if none was. A malformed hash matches
+    """Returns the Argon2 hash in `hashes` that matches `password`, or "" if none does. A malformed hash matches
     nothing.
 
     It blocks for about 30 ms per hash without holding the GIL, so call it in a thread. Raises: `MemoryError`.

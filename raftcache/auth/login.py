@@ -24,7 +24,9 @@ class Login:
         self.secret = secret
         """The password or token that the client gave, or no bytes."""
         self.secret_digest: str = token_digest(secret) if secret else ""
-        """The hash of `secret` as a token, or "" without one. It is compared again after every change of the users."""
+        """The `token_digest` of `secret`, or "" if there is no secret. It is kept because it is checked again whenever
+        the users change.
+        """
         self.token_id: str = token_id_of(secret)
         """The public id inside `secret`, or "" if that does not have the form of a token."""
         self.certificate_names = certificate_names
@@ -46,7 +48,8 @@ class Login:
         self.password_removed = False
         """Whether the stored hash that the password had matched has been removed from the user."""
         self.audited = ""
-        """The last result of signing in that was written to the audit log, so that it is written once."""
+        """The sign-in result that was last written to the audit log. It keeps the same result from being logged again.
+        """
 
     def __repr__(self) -> str:
         """Returns a description without the secret."""

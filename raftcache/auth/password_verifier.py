@@ -77,7 +77,7 @@ class _PasswordAttempt:
 
 @dataclass(slots=True, eq=False)
 class _LoginAttempts:
-    """The recent failures and the waiting attempts of one host at signing in as one user."""
+    """The recent failed sign-ins and the waiting sign-ins of one pair of host and user name."""
 
     failures: int = 0
     failed_ns: int = 0
@@ -105,8 +105,9 @@ class PasswordVerifier:
         self._remembered: dict[str, bytes] = {}
         """For each stored hash that a password has matched, the keyed digest of that password."""
         self._attempts: dict[bool, dict[tuple[str, str], _LoginAttempts]] = {True: {}, False: {}}
-        """Two LRU maps from `(host, user name)` to its attempts: True for users with a password, False for other names.
-        Keeping them apart stops a guesser from evicting its record by trying made-up names.
+        """Two LRU maps from `(host, user name)` to the pair's attempts. The map under True has the users with a
+        password, and the map under False all other names. An attacker thus cannot evict the record of its failures by
+        trying made-up names.
         """
         self._waiting_by_host: dict[str, int] = {}
         """The number of waiting clients of each host. Each client counts, even if several share an attempt."""
@@ -120,7 +121,7 @@ class PasswordVerifier:
     def cached_result(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
         """Checks the `password` that a client at `address` gave for `user` against earlier results, without hashing.
 
-        Returns the one of the user's stored `hashes` that it has matched before, or "" if this host has tried it and
+        Returns the matching hash among `hashes` if the password has matched before, or "" if this host has tried it and
         failed. Returns None if the caller must use `verify`: the password is new, or the host has guessed too often.
         """
         digest = self._digest(password)
@@ -136,9 +137,9 @@ class PasswordVerifier:
     def verify(
         self, address: str, user: str, password: bytes, hashes: tuple[str, ...], done: Callable[[str | None], None]
     ) -> bool:
-        """Begins to check the `password` that a client at `address` gave for `user`, whose stored `hashes` are empty if
-        it does not exist. `done` is called later with the hash that matches, or "", or with None if
-        hashing failed for lack of memory.
+        """Begins to check the `password` that a client at `address` gave for `user`. `hashes` are the user's stored
+        hashes, and are empty for an unknown user. `done` later gets the matching hash, "" for a wrong password, or None
+        if hashing failed for lack of memory.
 
         Returns False, and never calls `done`, if too many attempts of this host are waiting.
         """
@@ -188,7 +189,7 @@ class PasswordVerifier:
             self._hash_next()
 
     def _maybe_finish_without_hashing(self, attempt: _PasswordAttempt) -> bool:
-        """Finishes the attempt without hashing if its result is known, and returns whether it is. The password is right
+        """Finishes the attempt without hashing, and returns True, if its result is already known. The password is right
         if it has matched before. It is wrong if all of the user's passwords are remembered and it differs from them.
         """
         if matched := self._remembered_hash(attempt.digest, attempt.hashes):

@@ -92,8 +92,8 @@ class Permissions:
     """Everything that one user may do, as of one version of the cluster's users and roles. It never changes."""
 
     def __init__(self, user: str, user_id: UserId, rights: Role, like: "Permissions | None" = None) -> None:
-        """Merges `rights` for the named user. `like` may be the permissions of another user with the same rights, whose
-        merged form is then shared.
+        """Builds the user's permissions from `rights`. If `like` is given, it must have the same rights, and its lookup
+        tables are shared instead of built again.
         """
         self.user = user
         """The user's name, or "" for a client that has named no user while access control is off."""
