@@ -38,8 +38,8 @@ class BackupStatus:
         return due_ms + max(self.interval_ms // 2, GRACE_MS_MIN)
 
     def with_success(self, *, age_ms: int, now_ms: int) -> "BackupStatus":
-        """Returns the status after the success of a backup that began `age_ms` before `now_ms`. If a newer backup is
-        recorded, its time stays, unless a wrong clock put that time in the future.
+        """Returns the status after a successful backup that began `age_ms` before `now_ms`. `last_success_ms` never
+        moves back, unless a wrong clock has put it in the future.
         """
         known_ms = self.last_success_ms if self.last_success_ms <= now_ms else 0
         success_ms = max(known_ms, now_ms - age_ms)

@@ -224,7 +224,9 @@ class Job:
     retries: int = 0
     """How often the job has had to begin again. Only a split does that, with new shards each time."""
     cancelled_by_operator: bool = False
-    """Whether an operator has cancelled the job, even if that came too late. The balancer does not repeat it soon."""
+    """Whether an operator has asked to cancel the job, even if too late to stop it. The balancer then waits before it
+    repeats the job.
+    """
 
     @property
     def kind(self) -> str:
@@ -257,7 +259,9 @@ class Job:
 
 
 def format_nodes(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
-    """Formats up to four node names, as in `a, b, c, d and 60 more`. One host may run a node per core."""
+    """Formats up to four node names, as in `a, b, c, d and 60 more`. The list is cut because even one host may have
+    many nodes, one per core.
+    """
     named = sorted(name_of(node) for node in nodes)
     return ", ".join(named[:4]) + (f" and {len(named) - 4} more" if len(named) > 4 else "")
 

@@ -153,8 +153,8 @@ class ClusterMetadata:
     """
     settings: ClusterSettings = field(default_factory=ClusterSettings)
     feature_level: int = BASE
-    """The cluster's feature level, which is also the document's format version. So an older release refuses to read the
-    document, and cannot write it back without the fields that it does not know.
+    """The cluster's feature level, which is also the document's format version. An older release therefore refuses to
+    read the document. Otherwise it could write the document back and lose the fields that it does not know.
     """
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
     jobs: dict[int, Job] = field(default_factory=dict)
@@ -460,8 +460,8 @@ def format_shards(shards: list[ShardId]) -> str:
 
 
 def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:
-    """Returns the metadata with `shard` stored and `change` begun in it. A change without a job gets a new id. The
-    shard must have no other change.
+    """Returns the metadata with `shard` stored, and `change` as that shard's change in progress. A change without a job
+    gets a new id. The shard must have no other change.
     """
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
     if change.id:

@@ -222,8 +222,9 @@ class NamespaceList:
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
 
     def check_not_renamed(self, earlier: Namespace) -> None:
-        """Raises `PreconditionFailed` if `earlier`, which comes from an older list, was renamed since, or if another
-        namespace was renamed to its name. A repeated flush or drop would otherwise delete the wrong keys.
+        """Raises `PreconditionFailed` if the namespace `earlier` has been renamed, or another one has been renamed to
+        its name. `earlier` comes from an older list. Without this check, a repeated flush or drop would delete the
+        wrong keys.
         """
         for each in self.by_name.values():
             if each.renamed_epoch and (each.name == earlier.name) != (each.number == earlier.number):

@@ -47,8 +47,8 @@ class NodeIdentity:
         self.check_auth(metadata, "first run `raftcache auth enable`")
 
     def check_auth(self, metadata: ClusterMetadata, advice: str) -> None:
-        """Raises `PreconditionFailed` with `advice` if the node requires access control and that is off, because it
-        would refuse the clients. A cluster that awaits a restore passes: it gets its users from the backup.
+        """Raises `PreconditionFailed` with `advice` if the node requires access control while the cluster has it off.
+        Such a node would refuse the clients. A cluster that awaits a restore passes: it gets its users from the backup.
         """
         if self.auth_required and not (metadata.auth.enabled or metadata.restoring):
             raise PreconditionFailed(

@@ -58,7 +58,7 @@ def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str
 
 
 def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-    """Applies a patch to the metadata that it was made from, and gives the result `epoch`.
+    """Returns `old` with `patch` applied and its epoch set to `epoch`. The patch must have been made from `old`.
 
     Raises: `UnsupportedVersion` if a newer release wrote the patch; `ValueError` if it is malformed or belongs to
     another cluster.

@@ -37,7 +37,7 @@ class DomainOverlap(NamedTuple):
 
 
 def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOverlap:
-    """Counts how many of `others` share a host, a zone and a rack with `locality`."""
+    """Returns three counts: how many of `others` share the host of `locality`, its zone, and its rack."""
     host = zone = rack = 0
     for other in others:
         if locality.host and other.host == locality.host:
@@ -50,7 +50,7 @@ def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOver
 
 
 def total_overlap(localities: Sequence[Locality]) -> DomainOverlap:
-    """Counts the pairs among a shard's replicas at `localities` that share a host, a zone and a rack."""
+    """Returns three counts: how many pairs of the replicas at `localities` share a host, a zone, and a rack."""
     pairs = [domain_overlap(locality, localities[:position]) for position, locality in enumerate(localities)]
     return DomainOverlap(*map(sum, zip(*pairs, strict=True)))
 
@@ -96,11 +96,11 @@ def choose_more_nodes(
     voters: int,
     cluster: Iterable[Locality],
 ) -> list[NodeId]:
-    """Returns the nodes on which a shard with replicas on the nodes `beside` should get more, so that it has `voters`
-    in all. Returns an empty list if the candidates do not suffice.
+    """Chooses the additional nodes that bring a shard to `voters` replicas. `beside` are the nodes that already have
+    one. Returns an empty list if the candidates do not suffice.
 
     `localities` and `candidates` are as for `choose_node`. `cluster` has the labels of the nodes that stay in the
-    cluster. If those are in three or more zones, no zone gets a majority of the voters, and likewise no rack.
+    cluster. If those nodes span three or more zones, no zone gets a majority of the voters. The same holds for racks.
     """
     kinds = Counter(kind for kind, _ in {domain for locality in cluster for domain in _domains(locality)})
     members = list(beside)
@@ -126,10 +126,10 @@ def count_hosts(localities: Mapping[NodeId, Locality]) -> int:
 
 
 def voters_possible(localities: Mapping[NodeId, Locality], wanted: int) -> int:
-    """Returns how many voters a shard can have on these nodes, if it should have the odd number `wanted`.
+    """Returns how many voters a shard can have on these nodes, up to the odd number `wanted`.
 
-    It is `wanted`, or else the largest odd number for which there are enough hosts, and with which no single zone or
-    rack would hold a majority. With fewer than three hosts, it is one voter on each.
+    The result is the largest odd number of voters that fit on separate hosts without a majority in one zone or rack. Up
+    to three voters need only separate hosts. With fewer than three hosts, each host gets one voter.
     """
     candidates = dict.fromkeys(localities, 0)
     for voters in range(wanted, 3, -2):

@@ -84,7 +84,7 @@ class ReplicaCountChange(Struct, frozen=True, tag="replica-count"):
 
 
 class Split(Struct, frozen=True, tag="split"):
-    """Marks the parent of a split. In the metadata it keeps its slots until both children serve them."""
+    """Marks the parent of a split. In the cluster metadata, the parent keeps its slots until both children serve them."""
 
     first_child: ShardId
     """The id of the child that gets the slots below `at`. It also identifies the split. The second child has the next

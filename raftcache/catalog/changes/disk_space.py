@@ -20,8 +20,8 @@ from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
 DISK_SPACE_FACTOR: Final = 2
-"""How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when
-it sends a snapshot or is backed up.
+"""A replica needs this many times the size of its state on disk: once for its database, and once for a temporary copy
+when it sends a snapshot or is backed up.
 """
 STEP_REPLICAS: Final = 16
 """The number of replicas for which nodes are chosen in one event-loop iteration. That takes 5 ms with 200 nodes."""

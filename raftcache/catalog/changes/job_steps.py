@@ -76,8 +76,8 @@ from raftcache.ids import NodeId, ShardId
 WAITS_FOR_MOVE_SLOT: Final = "its turn (jobs.moves-max)"
 """The note of a job that waits because the maximum number of replica moves is running."""
 FAILED_CHOICES_MAX: Final = 64
-"""The number of shards for which one step of a replica count job may search for nodes in vain. It bounds the step's CPU
-time. The job cannot end before those shards have changed anyway.
+"""One step of a replica count job stops after it has failed to resize this many shards. That bounds the step's CPU
+time. Little is lost, because the job cannot end until those shards are resized anyway.
 """
 TOO_FEW_REPLICAS: Final = JobOrigin("cluster", "shards have too few replicas")
 """The origin of the job that the cluster submits when it can add replicas that the replica count asks for."""
@@ -150,8 +150,10 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
 
 def _priority(job: Job, conditions: NodeConditions) -> int:
-    """Returns the job's priority for beginning replica moves; the lowest number goes first. Removing a node that is
-    down goes before removing a live one, because the balancer leaves the rebuilding of its replicas to that job.
+    """Returns the job's priority for beginning replica moves; the lowest number goes first.
+
+    A job that removes a down node goes before one that removes a live node. The balancer does not rebuild the down
+    node's replicas while that job is open.
     """
     if isinstance(job.spec, ReplicaCountSpec):
         return 3
@@ -324,8 +326,8 @@ class JobStepper:
         return next(filter(None, obstacles), "")
 
     def _with_cause(self, waits_for: str, shards: list[ShardId]) -> str:
-        """Returns a job's note `waits_for`, followed by the reason why one of `shards` is held up, if one is known.
-        That is a failing snapshot, or else too few voters in sync.
+        """Returns a job's note `waits_for`, followed by the reason why one of `shards` is held up, if known. The reason
+        is a failing snapshot, or else too few voters in sync.
         """
         conditions, metadata = self._conditions, self.metadata
         for number in shards:
@@ -394,8 +396,8 @@ class JobStepper:
         return job.with_progress(self._conditions.now_ms, left=1, waits_for=waits_for)
 
     def _rebuild_elsewhere(self, job: Job, spec: ReplicaChangeSpec, why: str) -> Job:
-        """Cancels `job`, which rebuilds a replica on its own node, queues a new job for `spec`, and returns the
-        cancelled job.
+        """Cancels the in-place rebuild `job`, and queues a job for `spec`, which adds a replica on another node.
+        Returns the cancelled job.
 
         The old voter has left already, so a cancel alone would leave the shard one voter short.
         """
@@ -450,8 +452,8 @@ class JobStepper:
         return ""
 
     def _follow_split(self, job: Job, spec: SplitSpec) -> Job:
-        """Cancels a running split that has lost a node, because it would block the healing of that node's shards. The
-        job stays open until the parent's leader has finished or aborted the split.
+        """Cancels a running split if it has lost a node. The split would otherwise block the healing of that node's
+        shards. The job stays open until the parent's leader has finished or aborted the split.
         """
         conditions, nodes = self._conditions, self.metadata.nodes
         gone = [
@@ -472,8 +474,8 @@ class JobStepper:
     # --- The replica count ----------------------------------------------------------------------------------------------
 
     def maybe_add_missing_voters(self) -> None:
-        """Submits and begins a job that adds voters, if shards have fewer than the replica count and one of them can
-        grow now, as after nodes have joined. Like healing, it does nothing while the setting `heal` is off.
+        """Submits and begins a job that adds voters, if some shard is below the replica count and can grow now, for
+        example because nodes have joined. Like healing, it does nothing while the setting `heal` is off.
         """
         before, spec = self.metadata, ReplicaCountSpec(self.metadata.settings.replicas)
         if not before.settings.heal or replica_count_job(before) is not None:

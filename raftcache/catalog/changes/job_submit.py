@@ -251,8 +251,8 @@ def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> 
 
 
 def _check_enough_hosts(metadata: ClusterMetadata) -> None:
-    """Raises `PreconditionFailed` unless every voter on every leaving node has an active host to move to that holds no
-    other voter of its shard.
+    """Raises `PreconditionFailed` if a voter on a leaving node has nowhere to move. Each such voter needs an active
+    host that holds no other voter of the same shard.
     """
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
     short_of_hosts = []
@@ -284,8 +284,9 @@ def cancel_job(metadata: ClusterMetadata, job_id: int, now_ms: int, why: str | N
     """Returns the metadata with the job cancelled, or marked as cancelling while shards still have to undo their
     changes.
 
-    The job's nodes are active again at once. Replicas that are voters on their new nodes already stay there. `why`
-    is the reason if the cluster itself cancels the job, and None if an operator does.
+    Nodes that the job has drained or marked as leaving are active again at once. A moved replica that has already
+    become a voter stays on its new node. `why` is the reason if the cluster itself cancels the job, and None if an
+    operator does.
 
     Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if the job has ended, or its current step cannot
     be undone.

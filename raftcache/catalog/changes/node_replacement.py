@@ -25,12 +25,13 @@ from raftcache.ids import NodeId
 def replace_host(
     metadata: ClusterMetadata, *, old: list[NodeId], new: list[NodeIdentity], origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a job for each `old` node that replaces it by one of `new`, the nodes of one host.
+    """Returns the metadata with a replacement job for each `old` node. The successors come from `new`, the nodes of one
+    host.
 
-    All of `new` join the cluster, however many they are. A repeated call changes nothing, although by then some of
-    `old` may have left, and their names may refer to their successors.
+    All `new` nodes join the cluster, even if they outnumber the old ones. A repeated call changes nothing, even if some
+    `old` nodes have left by then and their names now refer to their successors.
 
-    Raises: `InvalidRequest` if `old` is empty or has a node that is no member; `PreconditionFailed` if a new node
+    Raises: `InvalidRequest` if `old` is empty or has a node that is not a member; `PreconditionFailed` if a new node
     cannot be a successor.
     """
     if not old:
@@ -167,8 +168,8 @@ def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
 
 
 def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
-    """Returns whether the node `found`, which answered at the address of the member `listed`, may replace that member
-    without an operator, as after a restart with an empty disk.
+    """Returns whether the node `found` may replace the member `listed` without an operator. `found` has answered at
+    that member's address, for example after a restart with an empty disk.
     """
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)

@@ -47,11 +47,11 @@ def planned_replicas(shard: ShardMetadata) -> tuple[ReplicaMetadata, ...]:
 
 
 def shards_to_resize(metadata: ClusterMetadata, *, shrink: bool) -> dict[ShardId, int]:
-    """Returns the target number of voters for each shard that needs more voters, or whose number is already changing.
-    With `shrink`, it also includes the shards that have more voters than the replica count.
+    """Returns the target number of voters for each shard that has too few, or is already being resized. With `shrink`,
+    it also includes the shards that have more voters than the replica count.
 
-    The shards are in the order in which they should change. The catalog grows first and shrinks last, because no lost
-    replica is rebuilt without it.
+    The shards are in the order in which they should change. The catalog grows first and shrinks last, because lost
+    replicas can be rebuilt only while the catalog is available.
     """
     count, possible = metadata.settings.replicas, metadata.voters_per_shard()
     growing, shrinking = {}, {}
@@ -108,7 +108,7 @@ def choose_staying(
 def with_voters_added(
     metadata: ClusterMetadata, shard: ShardMetadata, nodes: list[NodeId], job_id: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a change begun that gives the shard a voter on each of `nodes`."""
+    """Starts a membership change that adds a voter on each of `nodes`, and returns the new metadata."""
     first = metadata.next_replica
     joining = [ReplicaMetadata(ReplicaId(first + position), node, "joining") for position, node in enumerate(nodes)]
     change = ReplicaCountChange(incoming=tuple(placed.replica for placed in joining), id=job_id)
@@ -119,7 +119,7 @@ def with_voters_added(
 def with_voters_removed(
     metadata: ClusterMetadata, shard: ShardMetadata, staying: tuple[NodeId, ...], job_id: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a change begun that removes the shard's replicas outside the nodes `staying`."""
+    """Starts a membership change that keeps only the replicas on the nodes `staying`, and returns the new metadata."""
     outgoing = tuple(placed.replica for placed in shard.replicas if placed.node not in staying)
     return with_change(metadata, shard, ReplicaCountChange(outgoing=outgoing, id=job_id))
 

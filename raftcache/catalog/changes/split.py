@@ -101,11 +101,11 @@ def is_started(child: ShardMetadata) -> bool:
 
 
 def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
-    """Returns the next step of a new shard's leader. It waits until every replica has responded, and then lists them
-    all as voters in the cluster metadata.
+    """Returns the next step of a new shard's leader. The leader waits until every replica has responded, and then lists
+    them all as voters in the cluster metadata.
 
-    Once the metadata lists a replica as a voter, its node never creates it anew, even after losing its files. The copy
-    begins only then, so no replica that has held records starts again empty.
+    The split copies records only after that. A node never recreates a listed voter, even after losing its files. So a
+    replica that has held records never restarts empty.
     """
     if is_started(child):
         return WaitStep("the copy of its records")

@@ -71,7 +71,7 @@ def place_children(
 
 
 def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
-    """Returns the two children's node lists in `placement`, with that for the slots below `at` first. If
+    """Orders the two node lists of `placement` as [lower child, upper child] for a split at the slot `at`. If
     `CLUSTER_PORT_NAMESPACE` is pinned, the child that holds it gets the list with the parent's preferred leader.
     """
     namespace = metadata.namespaces.by_name.get(CLUSTER_PORT_NAMESPACE)

@@ -14,11 +14,11 @@ from raftcache.raft.configuration import ConfigurationChange
 
 @dataclass(slots=True, frozen=True)
 class WaitStep:
-    """A step of a membership change in which the leader only waits. `waits_for` tells operators for what."""
+    """A step of a membership change in which the leader only waits. `waits_for` gives operators the reason."""
 
     waits_for: str
     replica: ReplicaId = NO_REPLICA
-    """The replica that holds the change up, if it is a single one."""
+    """The replica that delays the change, or `NO_REPLICA` if no single replica does."""
 
 
 @dataclass(slots=True, frozen=True)
