@@ -106,8 +106,8 @@ def _with_credentials(target: Target, known: Profile | None) -> Target:
 
 
 def _sign_in(target: Target, lifetime_ms: int) -> Profile:
-    """Lets the cluster check the credentials of `target`, and returns the profile to save. In place of a password it
-    holds a new token that is valid for `lifetime_ms`.
+    """Lets the cluster check the credentials of `target`, and returns the profile to save. In place of a password, the
+    profile holds a new token that is valid for `lifetime_ms`.
 
     Raises: `Unauthenticated`, `CliError`.
     """
@@ -280,7 +280,7 @@ def delete_profile(name: str, timeout: float, output: str) -> None:
 
 
 def _describe(profiles: Profiles, name: str) -> Document:
-    """Returns what commands show of the profile `name`, as JSON. It has the kind of the secret, and not the secret."""
+    """Returns the profile `name` as a JSON document for display, with the kind of its secret but not the value."""
     saved = profiles.by_name[name]
     return {
         "name": name,

@@ -11,7 +11,9 @@ from raftcache.cli.toolkit.output import format_bytes, plural
 from raftcache.labels import LABELS
 
 _EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
-"""Ranks eviction policies by what they may evict: 0 for nothing, 1 for keys with a TTL. All others have `_ANY_KEY`."""
+"""Ranks eviction policies by what they may evict: 0 for nothing, 1 for keys with a TTL. Unlisted policies have the rank
+`_ANY_KEY`.
+"""
 _ANY_KEY = 2
 
 
@@ -24,9 +26,10 @@ def of_drop(namespace: admin_pb2.Namespace) -> str:
 
 
 def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSettings) -> str:
-    """Returns a warning if `change` makes `namespace` evict keys, by a lower limit or a wider policy, or else "".
+    """Returns a warning if `change` would make `namespace` evict keys, or else "". The cause is a lower limit, or a
+    policy that may evict more kinds of keys.
 
-    A full cache is often a little above its limit, so a limit that stays or rises costs nothing.
+    An unchanged or raised limit alone causes no warning, because a full cache is often a little above its limit.
     """
     old, new = namespace.settings, admin_pb2.NamespaceSettings()
     new.MergeFrom(old)
@@ -117,8 +120,8 @@ def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shar
 
 
 def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], labels: Mapping[str, str]) -> str:
-    """Returns a warning if shards would survive fewer failures once `nodes`, or the nodes that replace them, have these
-    labels, or else "".
+    """Returns a warning if the new `labels` would make shards survive fewer failures, or else "". The labels apply to
+    `nodes`, or to the nodes that replace them.
     """
     changed = admin_pb2.GetClusterResponse(nodes=cluster.nodes)
     for each in changed.nodes:
@@ -135,7 +138,9 @@ def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], lab
 
 
 def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int]) -> str:
-    """Returns a warning if shards would survive fewer failures without `nodes`, wherever the replicas move, or else ""."""
+    """Returns a warning if removing `nodes` would make shards survive fewer failures even with the best placement of
+    replicas, or else "".
+    """
     before = {each.node for each in cluster.nodes if each.state != "leaving"}
     sizes = Counter(len(_voters(shard)) for shard in cluster.shards if not shard.closed)
     for label in ("zone", "rack"):
@@ -150,7 +155,7 @@ def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[in
 
 
 def _voters(shard: admin_pb2.Shard) -> set[int]:
-    """Returns the nodes of the voters that `shard` is to keep."""
+    """Returns the ids of the nodes that have a voter of `shard`. Voters that are leaving do not count."""
     return {replica.node for replica in shard.replicas if replica.membership == "voter"}
 
 
@@ -178,8 +183,8 @@ def _risk(voters: set[int], domains: Mapping[int, str], label: str) -> str:
 
 
 def _can_spread(cluster: admin_pb2.GetClusterResponse, voters: int, nodes: set[int], label: str) -> bool:
-    """Returns whether `voters` voters fit on the hosts of `nodes` with less than half of them in any one failure
-    domain. `label` is the kind of domain: `zone` or `rack`.
+    """Returns whether a shard's voters can be placed on `nodes`, one per host, so that each zone or rack has fewer than
+    half of them. `voters` is their number, and `label` is `zone` or `rack`.
     """
     domains, hosts = _domains(cluster, label), _domains(cluster, "host")
     sizes = Counter({hosts[node]: domains[node] for node in nodes if domains[node]}.values())

@@ -70,8 +70,8 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "debug": ("debug:debug", "Report a bug, measure, and inspect or rescue data."),
     },
 }
-"""The top-level commands, by heading of the help and by name. Each has the `module:attribute` in this package that
-defines it, and its short help.
+"""The top-level commands, as `{help heading: {name: (import path, short help)}}`. An import path is a
+`module:attribute` in this package.
 """
 
 SUBCOMMANDS: dict[str, tuple[str, ...]] = {
@@ -211,7 +211,7 @@ class RootGroup(click.Group):
 
 
 def _is_in_shell() -> bool:
-    """Returns whether the command is a line of `raftcache shell`."""
+    """Returns whether the command runs inside `raftcache shell`."""
     from raftcache.cli.toolkit import connect
 
     return connect.shell_clients is not None
@@ -226,7 +226,9 @@ def _import_command(import_path: str) -> click.Command:
 
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
-    """Returns the error for an unknown command. `path` names its group, and `rest` has the words from its name on."""
+    """Returns the error for an unknown command. `path` names the command's group. `rest` is the unknown name and the
+    words after it.
+    """
     message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"
     return click.UsageError(message.rstrip(), find_command(ctx, path))
 

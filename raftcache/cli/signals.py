@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 TIMEOUT_SECONDS_MAX = 0.5
-"""The longest system call, and so the longest delay of a signal."""
+"""The longest time that one system call of a wait may block. It bounds the delay before a signal is handled."""
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def interrupt_on_termination() -> Iterator[None]:
 
 
 def short_timeouts(seconds: float) -> Iterator[float]:
-    """Yields the timeout for the next blocking call, until `seconds` have passed."""
+    """Divides a wait of `seconds` into short timeouts, and yields one for each blocking call."""
     clock = SystemClock()
     deadline_ns = clock.monotonic_ns() + seconds * NS_PER_SECOND
     while seconds > 0:
@@ -40,6 +40,6 @@ def short_timeouts(seconds: float) -> Iterator[float]:
 
 
 def sleep(seconds: float) -> None:
-    """Waits like `time.sleep`."""
+    """Waits like `time.sleep`, but in short steps, so that signals are handled promptly."""
     for timeout in short_timeouts(seconds):
         time.sleep(timeout)

@@ -76,7 +76,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "--version": ("version",),
     "--completion SHELL": ("completion",),
 }
-"""Command lines, each with the names that people try for it. Spelling alone would suggest `get` for `set`."""
+"""Maps each command to the other names that people try for it. Spelling alone would suggest `get` for `set`."""
 
 VERBS = (
     ("add", "create", "new", "join", "grant"),
@@ -84,7 +84,7 @@ VERBS = (
     ("list", "ls", "ps"),
     ("show", "get", "describe", "info"),
 )
-"""Verbs that mean the same in any group. The first one that the group has is suggested."""
+"""Sets of synonymous verbs. For an unknown verb, the suggestion is its first synonym that the command group has."""
 
 OPTION_SYNONYMS = {
     "--cacert": "--tls-ca",
@@ -96,16 +96,18 @@ OPTION_SYNONYMS = {
     "--expected-file": "--if-value-file",
     "--confirm": "--yes",
 }
-"""Options of etcdctl, redis-cli and earlier releases, each with the one to use."""
+"""Maps options of etcdctl, redis-cli and earlier releases to their current `raftcache` equivalents."""
 
 _REDIS_ONLY = re.compile(
     r"hm?[gs]et\w*|h(del|keys|vals|incrby)|b?[lr](push|pop)|smembers|[hlsxz](add|rem|len|card|range|scan)|eval|publish",
     re.IGNORECASE,
 )
-"""Matches the common Redis commands that have no counterpart here."""
+"""Matches the common Redis commands that have no `raftcache` subcommand."""
 
 _SIMILARITY_MIN = 0.65
-"""The least similarity of a typo to its command: `gte` has 0.67 to `get`, and `promote` has 0.62 to `remove`."""
+"""How similar a word must be to a command to count as a typo of it. `gte` scores 0.67 against `get`, and `promote` 0.62
+against `remove`.
+"""
 
 _MEANT = {name: line for line, names in SYNONYMS.items() for name in names}
 
@@ -160,7 +162,9 @@ def with_option_synonym(error: click.NoSuchOption) -> click.UsageError:
 
 
 def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:
-    """Returns the words of the command for which `word` is a synonym in the command group `path`, or an empty list."""
+    """Looks up `word` as a synonym in the command group `path`. Returns the words of the intended command, or an empty
+    list.
+    """
     if line := _MEANT.get(" ".join([*path, word])):
         return line.split()
     verbs = next((each for each in VERBS if word in each), ())

@@ -19,14 +19,16 @@ import click
 WIDTH = 100
 """The columns that a report may use in a pipe or a file."""
 WIDTH_MIN = 60
-"""The columns that a report uses even on a narrower terminal."""
+"""The minimum width of a report in columns, even on a narrower terminal."""
 _COMMAND = re.compile(r"`[^`]*`")
 NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 """A space at which no line is broken. It is printed as a plain space."""
 
 
 def colour_choice() -> bool | None:
-    """Returns whether the environment forces colour on or off. None means that only a terminal gets colour."""
+    """Returns True if the environment forces colour on, False if it forces colour off, and otherwise None. With None,
+    only a terminal gets colour.
+    """
     if os.environ.get("NO_COLOR"):
         return False
     if os.environ.get("FORCE_COLOR", "") not in ("", "0"):
@@ -35,17 +37,17 @@ def colour_choice() -> bool | None:
 
 
 def green(text: str) -> str:
-    """Styles text that says that all is well."""
+    """Returns `text` in green, the colour of success."""
     return click.style(text, fg="green")
 
 
 def yellow(text: str) -> str:
-    """Styles text that warns."""
+    """Returns `text` in yellow, the colour of warnings."""
     return click.style(text, fg="yellow")
 
 
 def red(text: str) -> str:
-    """Styles text that reports a failure."""
+    """Returns `text` in bold red, the style of failures."""
     return click.style(text, fg="red", bold=True)
 
 
@@ -64,7 +66,7 @@ def output_width() -> int:
 
 
 def visible_length(text: str) -> int:
-    """Returns the number of characters in `text` without those of its styles."""
+    """Returns the length of `text` without its ANSI style codes."""
     return len(click.unstyle(text))
 
 

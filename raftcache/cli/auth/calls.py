@@ -51,8 +51,8 @@ def send_change(target: Target, request: AdminRequest[Response]) -> Response:
 def print_change(change: auth_pb2.AuthChange, output: str, *, secret: str = "", more: Document | None = None) -> None:
     """Prints the outcome of a change of access control in the format `output`, with its warnings.
 
-    As text, a new password or token in `secret` is all that goes to standard output. As JSON, `secret` is ignored and
-    the fields in `more` are added, so they must include it.
+    `secret` is a new password or token, if there is one. In text format, it is then the only text on standard output.
+    The JSON format ignores `secret` and adds the fields in `more`, so `more` must contain the secret.
     """
     warnings = list(change.warnings)
     if change.lagging_nodes:

@@ -137,8 +137,8 @@ def _require_some(rights: Rights) -> None:
 
 
 def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]:
-    """Returns a warning for each namespace that `rights` names and the cluster lacks, or none if the cluster cannot
-    say. Patterns get no warning, nor do Redis databases, which are created by their first write.
+    """Returns a warning for each namespace in `rights` that does not exist, or [] if the namespaces cannot be listed.
+    Patterns get no warning, nor do Redis databases, which are created by their first write.
     """
     names = {each.namespace for each in rights.keys if not re.fullmatch(r"default|redis-\d+|.*\*", each.namespace)}
     if not names:

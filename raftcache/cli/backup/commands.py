@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 CLOCK_SKEW_MS_MAX = 300_000
-"""How far ahead of the local clock the start of a backup may be before its date is distrusted."""
+"""How far a backup's start time may be ahead of the local clock. Beyond that, it is not trusted to be the newest."""
 
 
 @click.group()
@@ -331,11 +331,11 @@ def _restore_namespace(
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
-    """Returns the backup `name` in `location`, or without a name the newest one that is complete (or unfinished, if
-    `complete` is false).
+    """Returns the backup `name` in `location`. Without a name, it returns the newest complete backup, or the newest
+    unfinished one if `complete` is false.
 
-    It does not guess: backups of several clusters, a backup that is dated in the future, or an unreadable manifest are
-    an error. Raises: `CliError`.
+    Raises: `CliError` if there is no such backup, or if the choice would be a guess: the backups come from several
+    clusters, one is dated in the future, or a manifest is unreadable.
     """
     from raftcache.storage.backup.archive import BackupArchive
 

@@ -41,7 +41,7 @@ from raftcache.storage.backup.archive import BackupArchive
 
 TEMPORARY_MARK = ".restoring-"
 ATTEMPTS_MAX = 3
-"""How often the restore of a namespace starts before it gives up on failing nodes. Each attempt may write all keys."""
+"""The most attempts to restore a namespace when outages interrupt it. Each attempt may write all keys."""
 OUTAGE_ERRORS = (AmbiguousResult, DeadlineExceeded, OutcomeUnknown, Unavailable)
 """The errors of a write that come from an outage, and not from its key. The restore starts again after them."""
 

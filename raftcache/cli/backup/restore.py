@@ -108,10 +108,12 @@ def restore_backup(
     archive: BackupArchive, target: Target, *, with_users: bool = True, bytes_per_second: int = 0
 ) -> tuple[int, admin_pb2.BeginRestoreResponse]:
     """Verifies a backup and writes its users, keys, namespaces and settings into the empty cluster `target`. Returns
-    that cluster's id, and its response with the first revision and the state of access control.
+    `(cluster id, response)`. The response has the cluster's first revision, and says whether access control is on.
 
-    Without `with_users`, no user, role or token is restored, but access control is still switched on if the backup has
-    it on. `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
+    If `with_users` is False, no user, role or token is restored, but access control is still switched on if the backup
+    has it on. `bytes_per_second` limits the rate; 0 means no limit.
+
+    Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
     with AdminClient(target) as admin, _explain_refusals():
         cluster = admin.cluster().cluster
@@ -153,7 +155,7 @@ def restore_backup(
 
 
 class _LargestRecord:
-    """Finds the largest record among those of a backup that a restore writes."""
+    """Finds the largest record that a restore of a backup will write."""
 
     def __init__(self) -> None:
         self.request: admin_pb2.RestoreKeysRequest | None = None
@@ -171,7 +173,9 @@ class _LargestRecord:
 
     @contextmanager
     def explaining_limits(self) -> Iterator[None]:
-        """Turns the refusal of a value that is too large into a `CliError` with the limit that the backup needs."""
+        """Catches the errors for a value that is too large, and raises a `CliError` that names the size limit that this
+        backup needs.
+        """
         try:
             yield
         except TOO_LARGE as error:
@@ -209,7 +213,8 @@ def restore_requests(
 ) -> Iterator[admin_pb2.RestoreKeysRequest]:
     """Yields the requests that restore one block of a backup, grouped by namespace.
 
-    A record larger than `BLOCK_BYTES` gets a request of its own, because a page may be as large as a node accepts.
+    A record larger than `BLOCK_BYTES` gets a request of its own, because a single page of a collection may reach the
+    node's size limit.
     """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces}
     groups: dict[int, list[admin_pb2.SavedKey]] = {}
@@ -268,7 +273,8 @@ def _batch_keys(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.Saved
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
     """Makes sure that every namespace of the backup exists and has no limits.
 
-    One of the wrong kind or slot is dropped and created again. It is empty, since no earlier run has written to it.
+    An existing namespace with the wrong kind or slot is dropped and created again. That loses no keys, because no
+    earlier run of the restore has written to it.
     """
     listed = admin.call_with_retries(admin_pb2.ListNamespacesRequest())
     slots = {each.name: each.pinned_slot if each.HasField("pinned_slot") else None for each in listed.namespaces}

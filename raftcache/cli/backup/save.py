@@ -37,11 +37,11 @@ from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import BackupBlock, blocks_of
 
 NODE_BYTES_PER_SECOND = 6 << 20
-"""What each node adds to the default rate limit of a backup. At this rate the clients' p99 is a little less than twice its usual
-value on a host without a spare core (`benchmarks/operations/backup.py`).
+"""The default rate limit of a backup is this rate times the number of nodes. On a host without a spare core, it almost
+doubles the clients' p99 latency (`benchmarks/operations/backup.py`).
 """
 RENAMES_MAX = 5
-"""How often a save copies shards again because a namespace was renamed, before it gives up."""
+"""The maximum number of times that a backup copies shards again because a namespace was renamed. Then it fails."""
 BACKUP_COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
@@ -114,8 +114,8 @@ def save_backup(
 def finish_verified(
     archive: BackupArchive, manifest: BackupManifest, auth: AuthTable, *, bytes_per_second: int = 0
 ) -> None:
-    """Adds the users `auth` to a backup whose shards are saved, reads it back, and only then marks it as complete. So
-    neither a restore nor the retention takes it for a good one earlier.
+    """Finishes a backup whose shards are saved: adds the users in `auth`, verifies the files, and marks the backup as
+    complete. The mark comes last, so that neither a restore nor the retention policy relies on an unverified backup.
 
     Raises: `Corruption` after deleting an unfinished backup that is damaged; `ArchiveError`.
     """

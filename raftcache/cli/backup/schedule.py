@@ -43,10 +43,10 @@ class BackupSchedule:
     """One of the times at which a backup is due, in milliseconds since 1970. The others are whole intervals away."""
     keep: int
     bytes_per_second: int | None
-    """The rate limit of a backup: 0 for no limit, or None for the default, which follows the number of nodes."""
+    """The rate limit of a backup: 0 for no limit, or None for the default, which depends on the number of nodes."""
     deletes_excess: bool = False
-    """Whether the scheduler deletes all but `keep` backups even if it finds more than `keep + 1` at its start. If not,
-    it keeps as many as it found.
+    """Decides what the scheduler does if it finds more than `keep + 1` backups at its start. If true, it deletes all
+    but `keep`. If false, it keeps as many as it found.
     """
 
     def period_of(self, time_ms: int) -> range:

@@ -30,12 +30,12 @@ from raftcache.ids import SHARDS_MAX
 INIT_SECONDS = 60.0
 """The base of the default timeout of `init`: time for the nodes to respond and for the shards to elect leaders."""
 INIT_SHARD_SECONDS = 1.0
-"""What each shard adds to the default timeout, because nodes create and sync its replicas. The nodes give up after half
-of it.
+"""The time that each shard adds to the default timeout of `init`, for creating and syncing its replicas. The nodes' own
+timeout allows half as much per shard.
 """
 INIT_ATTEMPTS = 3
-"""How often `Init` is sent if its outcome is unknown. All nodes of a host create their logs on one disk at once, and
-one may seem dead meanwhile.
+"""The most attempts at `Init` while its outcome is unknown. A node may seem dead during `Init`, because all nodes of
+its host create their logs on one disk at once.
 """
 LEADERS_SECONDS = 10.0
 """How long `init` waits for every shard to elect its first leader. That usually takes one or two seconds."""
@@ -155,7 +155,9 @@ def _signs_in(target: Target) -> bool:
 
 
 def _create_or_find(target: Target, request: admin_pb2.InitRequest) -> tuple[int, admin_pb2.GetClusterResponse | None]:
-    """Creates the cluster, or finishes creating it. Returns its id, and its status only if it existed already."""
+    """Creates the cluster, or finishes creating it. Returns `(cluster id, status)`, where the status is None unless the
+    cluster existed already.
+    """
     with AdminClient(target) as admin:
         existing = admin.retry_during_startup(lambda: _existing_cluster(admin, list(request.peer_addresses)))
         if existing is None:
@@ -203,10 +205,10 @@ def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
 
 
 def _may_be_unfinished(cluster: admin_pb2.GetClusterResponse) -> bool:
-    """Returns whether an earlier `init` may have stopped halfway: some host has both a node that responds and one that
-    does not.
+    """Returns whether an earlier `init` may have stopped halfway. The sign is a host on which only some nodes respond.
 
-    The node that runs `init` joins last, but at a host's shared address another node may respond that joined before it.
+    The node that runs `init` joins last, so a cluster that it reports is complete. But the nodes of a host share an
+    address, so the status may come from a node that joined earlier.
     """
     answering = {node.host for node in cluster.nodes if node.alive and node.host}
     return any(node.host in answering for node in cluster.nodes if not node.alive)

@@ -131,7 +131,7 @@ def _check_count_reached(target: Target, replicas: str) -> None:
 
 
 def _refuse_node_setting(name: str, value: str) -> None:
-    """Raises a `CliError` that says where the setting goes, if `name` is one of those that a node reads at its start."""
+    """Raises a `CliError` if `name` is a node setting and not a cluster setting. The error says where to set it."""
     section, _, key = name.replace("-", "_").partition(".")
     if section in section_names() and key in section_fields(section):
         raise CliError(

@@ -55,7 +55,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
 
 
 def _fetch_cluster(target: Target) -> admin_pb2.GetClusterResponse:
-    """Returns the cluster's status from the endpoint that sees most of it. Raises: `CliError` if no node responds."""
+    """Returns the status from the endpoint that reaches most of the cluster. Raises: `CliError` if no node responds."""
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.cluster()
 

@@ -84,7 +84,7 @@ def short_names(cluster: Cluster) -> dict[int, str]:
 
 
 def _abbreviate(name: str) -> str:
-    """Returns a host name without its domain, and only the end of it if it is still long."""
+    """Returns a host name without its domain. If the name is still too long, only its end is kept."""
     host = name.partition(".")[0]
     return host if len(host) <= NAME_CHARS_MAX else f"…{host[3 - NAME_CHARS_MAX :]}"
 
@@ -156,7 +156,7 @@ def _nodes_summary(cluster: Cluster) -> str:
 
 
 def _shards_summary(cluster: Cluster) -> str:
-    """Returns the table of shards in `raftcache status`. Of many shards it shows those that need attention most."""
+    """Returns the table of shards in `raftcache status`. If there are many, it lists only the most troubled ones."""
     shown, names = list(cluster.shards), short_names(cluster)
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = sorted(filter(needs_attention, shown), key=lambda shard: (bool(shard.leader), shard.failure_tolerance))
@@ -256,7 +256,9 @@ def _version_text(node: admin_pb2.Node) -> str:
 
 
 def shards_text(cluster: Cluster, *, wide: bool) -> str:
-    """Returns the table of `raftcache shard list`. It fits the output, unless `wide` asks for all columns and full names."""
+    """Returns the table of `raftcache shard list`, narrowed to the terminal's width. With `wide`, it has all columns
+    and full names.
+    """
     names = {node.node: node_name(cluster, node.node) for node in cluster.nodes} if wide else short_names(cluster)
     headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
     return _shards_table(cluster.shards, names, headings, wide=wide)

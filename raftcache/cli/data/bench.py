@@ -42,8 +42,8 @@ SIZE_MAX = 1 << 20
 SECONDS_MAX = 3_600.0
 BATCH_BYTES = 1 << 20
 BATCH_OPERATIONS = 500
-"""With `BATCH_BYTES`, the size of a batch that creates or removes the keys: a quarter to a half of what a node accepts
-by default.
+"""The most operations in a batch that creates or removes the benchmark's keys. This limit and `BATCH_BYTES` are a
+quarter to a half of what a node accepts by default.
 """
 
 

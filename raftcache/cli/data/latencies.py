@@ -42,7 +42,9 @@ class LatencyHistogram:
 
 
 def _bucket_of(latency_ns: int) -> int:
-    """Returns the bucket of a latency. Its number is the exponent and the leading bits, so buckets sort by latency."""
+    """Returns the number of a latency's bucket. Like a float, the number consists of the latency's binary exponent and
+    leading bits, so buckets sort by latency.
+    """
     assert latency_ns >= 0, latency_ns
     shift = max(0, latency_ns.bit_length() - SUB_BUCKET_BITS - 1)
     return (shift << (SUB_BUCKET_BITS + 1)) | (latency_ns >> shift)

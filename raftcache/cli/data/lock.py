@@ -33,7 +33,7 @@ the TTL at that moment.
 """
 POLL_SECONDS = 0.02
 SIGNAL_EXIT_BASE = 128
-"""A program that signal n ended gets this plus n as its exit code, as in shells."""
+"""A program that is killed by signal n gets the exit code 128 + n, as in shells."""
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """The signals that a terminal sends to its whole foreground process group."""
 FORWARDED_SIGNALS = (*TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)

@@ -21,7 +21,9 @@ def delete_range(
     everything: bool,
     yes: bool,
 ) -> None:
-    """Deletes the keys that the options name, and prints their number. Without `yes` it counts them first, and asks."""
+    """Deletes the keys that the options select, and prints how many. Without `yes`, it first counts them and asks for
+    confirmation.
+    """
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
         raise click.UsageError("give either --prefix, or --from and --to, or --all; none of them may be empty")

@@ -23,7 +23,7 @@ from raftcache.client import Entry
 from raftcache.client.model.options import Consistency
 
 LIMIT = 1_000
-"""The default of `--limit`: one page of the client, so that a forgotten option does not print a million keys."""
+"""The default of `--limit`, which keeps a plain scan from printing a million keys. It is the client's page size."""
 
 
 @click.command()

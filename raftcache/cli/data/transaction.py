@@ -323,6 +323,6 @@ def _result_line(result: Document) -> str:
 
 
 def _printable_value(value: dict[str, str]) -> str:
-    """Returns bytes in their JSON form, `{"text": ...}` or `{"b64": ...}`, as text that is safe for a terminal."""
+    """Converts `{"text": ...}` or `{"b64": ...}` to text that is safe for a terminal."""
     data = base64.b64decode(value["b64"]) if "b64" in value else value["text"].encode()
     return printable(data)

@@ -94,7 +94,9 @@ def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
 
 
 def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
-    """Gives each node that lacks them a Redis and a Redis Cluster port: the two after its admin port, or random ones."""
+    """Assigns a Redis port and a Redis Cluster port to each node that has none. They follow the node's admin port,
+    unless `random` is set.
+    """
     if random:
         ports = random_ports(len(nodes), [port for node in nodes for port in _ports_of(node).values()])
     else:

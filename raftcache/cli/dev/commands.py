@@ -206,7 +206,9 @@ def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: P
 
 
 def _open_signal_pipe() -> int:
-    """Returns a descriptor that becomes readable at a stop signal. From then on those signals interrupt nothing."""
+    """Returns a descriptor that becomes readable when a stop signal arrives. After this call, the stop signals no
+    longer interrupt the program.
+    """
     reader, writer = os.pipe()
 
     def tell(number: int, frame: FrameType | None) -> None:
@@ -379,7 +381,9 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
 
 
 def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
-    """Returns the banner lines that suggest killing a node. If that costs the majority, they also restart it."""
+    """Returns the banner lines that suggest killing a node. If the cluster would lose its majority, a second line
+    suggests restarting the node.
+    """
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
         return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
@@ -390,7 +394,9 @@ def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
 
 
 def _supervise(cluster: DevCluster, ending: int) -> None:
-    """Reports nodes that die until the descriptor `ending` is readable, and then stops the cluster if it still runs."""
+    """Watches the cluster, and reports each node that dies. When the descriptor `ending` becomes readable, it stops the
+    cluster, unless another command already has.
+    """
     from raftcache.cli.dev import cluster as dev_cluster
 
     told: set[object] = set()

@@ -14,7 +14,9 @@ from raftcache.cli.toolkit.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 LOCK_SECONDS = 90.0
-"""Timeout for getting the lock. It is longer than a start takes, so after it the holder probably hangs."""
+"""Timeout for getting the lock. Starting a cluster takes less time, so a command that holds it longer is probably
+stuck.
+"""
 LOCK_POLL_SECONDS = 0.05
 
 

@@ -13,7 +13,7 @@ from raftcache.cli.toolkit.output import format_timestamp, plural
 from raftcache.errors import RaftCacheError
 
 EXPIRES_SOON_MS = 14 * 86_400_000
-"""A token gets a warning in the last tenth of its lifetime, but at most this long before it expires."""
+"""A token gets a warning once its remaining time is below both this limit and a tenth of its lifetime."""
 
 
 def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:

@@ -43,7 +43,9 @@ class ExaminedNode:
     facts: NodeFacts
     node: str = ""
     offset_ms: tuple[int, int] = (0, 0)
-    """Lower and upper bounds on how far the node's clock is ahead of this machine's, one round trip apart."""
+    """Lower and upper bounds on how far the node's clock is ahead of this machine's. The bounds differ by the
+    round-trip time.
+    """
 
 
 @dataclass(slots=True)

@@ -110,8 +110,8 @@ def _decode_commands(entry: "LogEntry") -> list[object]:
 
 
 def _to_json(value: object, name: str, values: bool) -> Any:
-    """Converts `value`, an operation or its field `name`, to JSON, leaving out defaults. Unless `values` is set, bytes
-    other than keys are shown only by their length.
+    """Converts an operation, or the value of its field `name`, to JSON. Fields that have their default are left out.
+    Unless `values` is set, byte strings other than keys are shown only by their length.
     """
     if isinstance(value, bytes):
         return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}

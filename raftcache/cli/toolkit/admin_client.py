@@ -71,7 +71,8 @@ class AdminRequest(Protocol[Response]):
 
 
 class AdminClient:
-    """A blocking client of the admin service, to be used as a context manager.
+    """A blocking client of the admin service, to be used as a context manager. An endpoint *sees most of the cluster*
+    if it reaches a majority of every shard or, if none does, the most nodes.
 
     All calls share one deadline, `target.timeout` seconds after construction, except `query`, `read` and
     `call_with_retries`, which start a new one.
@@ -172,9 +173,9 @@ class AdminClient:
         """Sends a request that changes the cluster, and returns its response. It tries one endpoint after the other,
         until a node makes the change or refuses it for a reason that holds on every node.
 
-        A node may take the whole deadline to respond. Commands read the cluster's status before they change it, so the
-        first endpoint is the one that sees most of it. A node waits only a few seconds for the catalog; then the next
-        node is tried, or the same one again, while there is time for a definite response.
+        CLI commands read the cluster's status beforehand, so the first endpoint is the one that sees most of the
+        cluster. Each attempt may take until the deadline, but a node gives up on the catalog after a few seconds. Then
+        the next node is tried, or the same one again, if enough time is left for a definite response.
 
         Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's error if it refuses.
         """
@@ -299,5 +300,5 @@ class AdminClient:
 
 
 def _view_rank(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
-    """Returns a sort key that is greater for the status from a node that sees more of the cluster."""
+    """Returns a sort key for one node's `view` of the cluster. The more of the cluster it reaches, the greater the key."""
     return view.failure_tolerance >= 0, sum(node.alive for node in view.nodes), view.epoch

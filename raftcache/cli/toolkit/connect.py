@@ -21,7 +21,7 @@ COMPLETION_SECONDS = 1.0
 """Timeout of the scan that completes a key when the user presses TAB."""
 COMPLETIONS_MAX = 50
 HINT_SECONDS = 1.0
-"""Timeout of the extra request by which a command that has found no key learns whether Redis database 0 exists."""
+"""Timeout of the request with which `redis_hint` checks whether Redis database 0 exists."""
 
 shell_clients: dict[tuple[Target, Consistency], Client] | None = None
 """The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
@@ -67,8 +67,10 @@ def open_client(target: Target, consistency: Consistency = "linearizable") -> Ab
 
 
 def redis_hint(target: Target) -> str:
-    """Returns the hint for a command that has found no key in the default namespace of a cluster with Redis database 0.
-    It is empty in other namespaces, if the user has no right in that database, and if the request fails.
+    """Returns a hint to try `--namespace redis-0`, for a command that has found no key in the default namespace.
+
+    Returns "" if the command used another namespace, `redis-0` does not exist, the user has no right in it, or the
+    request fails.
     """
     if target.namespace not in ("", "default"):
         return ""

@@ -59,8 +59,8 @@ HINTS: dict[str, str] = {
 }
 
 TOO_LARGE = (errors.ValueTooLarge, errors.BatchTooLarge)
-"""The errors with which a node refuses a single value that exceeds `limits.value_bytes_max`. The second is for one that
-exceeds even the limit on a whole request.
+"""The errors with which a node refuses a single value that exceeds `limits.value_bytes_max`. `BatchTooLarge` means that
+the value exceeds even the limit on a whole request.
 """
 
 _Value = TypeVar("_Value")
@@ -119,7 +119,7 @@ def _limit_hint(error: errors.RaftCacheError) -> str:
 
 
 def _lookup_by_class(table: dict[str, _Value], error: errors.RaftCacheError, otherwise: _Value) -> _Value:
-    """Returns the value in `table` for the reason of the error's class or nearest base class, or else `otherwise`."""
+    """Looks up the error's `reason` in `table`, and then those of its base classes. The default is `otherwise`."""
     for cls in type(error).__mro__:
         if issubclass(cls, errors.RaftCacheError) and cls.reason in table:
             return table[cls.reason]

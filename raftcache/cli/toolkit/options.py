@@ -239,7 +239,9 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class TextCommand(click.Command):
-    """A command whose arguments are arbitrary text. If one is mistaken for an option, the error explains `--`."""
+    """A command whose arguments are arbitrary text. If an argument is mistaken for an option, the error message
+    suggests writing `--` before it.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:

@@ -56,8 +56,8 @@ def write_json(schema: str, document: Document) -> None:
 
 
 def output_is_unicode() -> bool:
-    """Returns whether standard output can encode every character. If not, it prints a question mark for those that it
-    lacks, so data must be escaped.
+    """Returns whether standard output can encode every character. If not, data must be escaped, because unsupported
+    characters are printed as question marks.
     """
     return (getattr(sys.stdout, "encoding", None) or "utf-8").lower().startswith("utf")
 
@@ -71,11 +71,12 @@ def as_document(
     counts: bool = False,
     **given: object,
 ) -> Document:
-    """Returns a protobuf message as JSON: all its fields except those in `omit`, replaced or extended by `given`.
+    """Converts a protobuf message to a JSON document. Fields in `omit` are left out, and `given` replaces or adds
+    fields.
 
-    An optional field that is unset is None, and so is a field in `nullable` that is 0 or empty. Integers of 64 bits are
-    strings, unless `counts` says that those of this message stay below 2**53. A field of bytes must be given or omitted,
-    because secrets have that type.
+    An unset optional field becomes None, and so does a field in `nullable` that is 0 or empty. 64-bit integers become
+    strings; set `counts` to keep them as numbers if they all stay below 2**53. A bytes field must be in `given` or
+    `omit`, because it may hold a secret.
     """
     document: Document = {}
     for field in message.DESCRIPTOR.fields:
@@ -90,7 +91,9 @@ def as_document(
 
 
 def _json_value(field: Any, value: Any, *, counts: bool) -> object:
-    """Returns the value of a protobuf field, or one of its elements, as JSON. `field` is its descriptor."""
+    """Converts the value of a protobuf field, or one of its elements, to JSON. `field` is the field's descriptor.
+    64-bit integers become strings unless `counts` is set.
+    """
     assert field.type != field.TYPE_BYTES, f"{field.full_name} may hold a secret"
     if isinstance(value, Mapping):
         values = field.message_type.fields_by_name["value"]

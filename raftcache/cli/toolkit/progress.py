@@ -22,7 +22,7 @@ class TransferProgress:
         self._bytes_per_second = bytes_per_second
         self._clock = SystemClock()
         self._due_ns = self._clock.monotonic_ns()
-        """The monotonic time at which the bytes transferred so far are within the rate limit."""
+        """The monotonic time until which the transfer must sleep to stay within the rate limit."""
         self._lock = threading.Lock()
         self._stopped = threading.Event()
 

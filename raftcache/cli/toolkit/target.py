@@ -108,9 +108,9 @@ def build_target(ctx: click.Context, *, may_prompt: bool = True) -> Target:
 
 
 def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool = False) -> Target:
-    """Returns the cluster that a command's options, the environment and `profiles` describe, with only the credentials
-    of the options and the environment. With `creates_profile`, `--profile` may name a profile that does not exist yet,
-    and `--endpoints` may differ from the profile's.
+    """Returns the cluster that a command's options, the environment and `profiles` describe. Credentials saved in a
+    profile are not used. With `creates_profile`, `--profile` may name a profile that does not exist yet, and
+    `--endpoints` may differ from the profile's.
 
     Raises: `UsageError`, `CliError`, `ConfigError`.
     """
@@ -212,8 +212,8 @@ def _find_endpoints(
 
 
 def _client_tls(given: dict[str, Any], default: dict[str, str] | None) -> "Tls | None":
-    """Returns the TLS files of a command, or None without TLS. Those in the options `given` override those in
-    `default`, which come from a URL or a profile. Raises: `UsageError` if some are missing.
+    """Returns the TLS files of a command, or None without TLS. `default` has the files from a URL or a profile, and the
+    command's options `given` override them. Raises: `UsageError` if a required TLS option is missing.
     """
     from raftcache.client.model.options import Tls
 

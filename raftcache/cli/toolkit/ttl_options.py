@@ -29,7 +29,8 @@ sliding_option = click.option("--sliding", is_flag=True, help="Count the TTL fro
 
 def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
     """Returns a decorator that adds `--ttl` and `--sliding` to a command, which gets them as the dict `expiry`.
-    `replaces` says that the command overwrites the TTL of an existing key, and adds `--keep-ttl`.
+
+    Set `replaces` if the command overwrites the TTL of an existing key; it then also gets `--keep-ttl`.
     """
 
     def decorate(function: Decorated) -> Decorated:

@@ -124,8 +124,8 @@ def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[lis
 
 
 def _id_after(entry_id: bytes) -> bytes | None:
-    """Returns the lowest id of a stream entry above `entry_id`, or None if there is none. Redis before 6.2 has no
-    ranges that exclude their start.
+    """Returns the lowest possible stream id above `entry_id`, or None if there is none. It is needed because Redis
+    before 6.2 has no exclusive ranges.
     """
     time, sequence = map(int, entry_id.split(b"-"))
     if sequence < UINT64_MAX:
@@ -134,7 +134,9 @@ def _id_after(entry_id: bytes) -> bytes | None:
 
 
 def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
-    """Adds a stream's counters and number of groups to its last `part`, unless it is gone. Raises: `UnreadableKey`."""
+    """Stores a stream's counters and number of consumer groups in its last `part`, if the stream still exists. Raises:
+    `UnreadableKey`.
+    """
     (reply,) = source.read([[b"XINFO", b"STREAM", part.key]])
     if isinstance(reply, Exception):
         if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE")):

@@ -27,7 +27,7 @@ from raftcache.statemachine.model.slots import slot_of, tag_of
 
 TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400
-"""How many bytes of the real key a temporary key begins with, so that it is never too long."""
+"""A temporary key begins with at most this many bytes of the real key, so that it stays within the key size limit."""
 TEMPORARY_TTL_MS = 600_000
 """The TTL of the temporary key under which a large collection is built. Each part that is written renews it."""
 BATCH_KEYS_MAX = 100
@@ -54,12 +54,12 @@ class CollectionTtl:
 
 
 class CollectionWriter:
-    """Writes collections, part by part, over the keys of one namespace. Call `flush` at the end.
+    """Writes collections into one namespace, part by part, and overwrites existing keys. Call `flush` at the end.
 
     Small collections, which have a single part, are sent in batches. A large one is built under a temporary key, which
     is then renamed to the real one.
 
-    A key that is invalid, too large or forbidden keeps what it held, and is passed to `on_refused` with the error. The
+    A key that is invalid, too large or forbidden keeps its old value, and is passed to `on_refused` with the error. The
     methods raise every other `RaftCacheError`, and `CliError`.
     """
 

@@ -37,7 +37,7 @@ def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> None:
 
 
 def _create_missing_database(admin: AdminClient, name: str) -> None:
-    """Creates the namespace `name` without a limit, if it is a Redis database that does not exist yet.
+    """Creates the namespace `name`, with no quota, if it is a Redis database that does not exist yet.
 
     Raises: `CliError` if the user may not create it; `RaftCacheError`.
     """

@@ -15,7 +15,9 @@ from raftcache.client.sync_client import Client
 from raftcache.errors import InvalidRequest
 
 GROUP_KEYS = 64
-"""The most keys in one group of an export. One call reads the first elements of all collections in a group."""
+"""The most keys that an export handles as one group. A single call reads the first elements of all collections in the
+group.
+"""
 
 
 class Exporter:
@@ -76,8 +78,8 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs read-only Redis commands, and returns their replies. If together they exceed a limit, each reply is that
-        error.
+        """Runs read-only Redis commands, and returns their replies. If the commands together exceed a limit, every
+        reply is an `ErrorReply` that says so.
         """
         try:
             return self._commands.read(commands)

@@ -45,8 +45,8 @@ class ClusterClock:
         return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self.now_ms()
 
     def now_ms(self) -> int:
-        """Returns the cluster's time in milliseconds since 1970. No call returns it, so it is computed from the TTL of
-        a temporary key that expires at a known time. Raises: `RaftCacheError`.
+        """Returns the cluster's time in milliseconds since 1970. The API has no call for the time, so it is computed
+        from the TTL of a temporary key that expires at a known time. Raises: `RaftCacheError`.
         """
         if self._offset_ms is None:
             key = f"raftcache-import-clock:{uuid.uuid4().hex}"

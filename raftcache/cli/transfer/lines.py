@@ -42,7 +42,7 @@ def encode_line(line: KeyLine) -> str:
 
 
 def _part_fields(part: CollectionPart) -> dict[str, Any]:
-    """Returns the JSON fields for a part of a collection. Text is a plain string there, which keeps the lines short."""
+    """Returns the JSON fields for a part of a collection. UTF-8 elements become plain strings, to keep lines short."""
     elements = [[_short_document(word) for word in element] for element in part.elements]
     fields: dict[str, Any] = {
         "type": part.type,

@@ -17,7 +17,7 @@ class ErrorReply(Exception):
 
 
 class NamespaceCommands:
-    """Runs Redis commands on the keys of one namespace. Those of one call are atomic within each slot.
+    """Runs Redis commands on the keys of one namespace. Within one call, the commands for the same slot run atomically.
 
     A reply is bytes, an integer, None, a list of replies, or an `ErrorReply`. The methods raise `CliError` if no node
     responds, and `RaftCacheError` if the call is refused, or if its commands are in one slot and fail together.

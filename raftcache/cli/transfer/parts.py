@@ -12,8 +12,8 @@ PART_BYTES_MAX = 256 << 10
 limits a part too. A node writes a part in a few milliseconds.
 """
 STRING_OVERHEAD_BYTES = 32
-"""What each string adds to the size of a part, besides its length. So a part of several elements has at most 8,192
-strings, which is half of the protobuf fields that a node accepts in one request.
+"""The bytes that each string counts towards `PART_BYTES_MAX`, besides its length. This limits a part of several
+elements to 8,192 strings, which is half of the protobuf fields that a node accepts in one request.
 """
 
 Element = list[bytes]
@@ -56,7 +56,7 @@ def bytes_of(elements: list[Element]) -> int:
 
 
 def batch_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
-    """Groups `elements` into non-empty lists within the limits of a part. A larger element gets a list of its own."""
+    """Groups `elements` into non-empty lists that each fit one part. An oversized element gets a list of its own."""
     part: list[Element] = []
     size = 0
     for element in elements:

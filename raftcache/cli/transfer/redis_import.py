@@ -40,8 +40,8 @@ PAGE_KEYS = 250
 """The COUNT of each SCAN. It is small because Redis holds the values of one page in its output buffer."""
 BATCH_BYTES = 1 << 20
 LOSSES_SHOWN = 20
-"""The most keys that are printed for each reason why keys were not copied whole, so that a frequent reason hides no
-other.
+"""How many skipped or incomplete keys are printed for each cause. The limit is per cause, so that a frequent cause does
+not hide the others.
 """
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
 _HAS_FIELD_TTLS = "its fields have TTLs, which raftcache lacks; in Redis, HPERSIST them and let the whole key expire"

@@ -68,8 +68,8 @@ class RedisSource:
         return isinstance(hello, list) and b"cluster" in hello
 
     def other_databases(self, info: dict[str, str]) -> dict[int, int] | None:
-        """Returns the number of keys in each other database of this Redis that has any, or None if the user may not
-        find that out. `info` has the fields of its INFO; if that is empty, the databases are asked one by one.
+        """Returns `{database: number of keys}` for the other non-empty databases of this Redis, or None if the user
+        lacks the permission. `info` has the fields of INFO. If it is empty, the databases are queried one by one.
         """
         if info:
             found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=(\d+)", value)) for name, value in info.items()]
@@ -193,7 +193,7 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
 def _parse_url(url: str) -> SplitResult:
     """Returns the parts of a Redis URL. Raises: `CliError` if it is malformed or holds a password.
 
-    redis-py's own parser takes a mistyped database for 0 and no host for localhost.
+    redis-py's parser is not used, because it reads a mistyped database as 0 and a missing host as localhost.
     """
     try:
         parts = urlsplit(url)

@@ -14,9 +14,9 @@ from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 
 def create_temporary_namespace(admin: AdminClient, name: str, *, mark: str, pinned: bool, existing: list[str]) -> str:
-    """Creates a namespace without limits, and returns its name: `name`, `mark` and a random part.
+    """Creates a namespace without limits, and returns its name, which is `name` + `mark` + a random suffix.
 
-    It points out the `existing` namespaces with the same mark, which killed commands may have left.
+    It prints a note for each `existing` name that contains `mark`, because a killed command may have left it behind.
     """
     for other in (each for each in existing if mark in each):
         note(f"{other} belongs to another command; if that has ended: raftcache namespace drop {other} --yes")
@@ -28,7 +28,7 @@ def create_temporary_namespace(admin: AdminClient, name: str, *, mark: str, pinn
 
 
 def drop_temporary_namespace(admin: AdminClient, name: str) -> None:
-    """Drops the namespace of an attempt that has failed. If that fails too, it prints the command that does it."""
+    """Drops the namespace of a failed transfer. If the drop fails, it prints the command to drop it by hand."""
     try:
         admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=name))
     except (CliError, RaftCacheError):

@@ -91,7 +91,7 @@ class RollingPlan:
                 self.done.discard(node.node)
 
     def _has_restarted(self, node: admin_pb2.Node) -> bool:
-        """Returns whether `node` reports another start time than the first one seen, which this method remembers."""
+        """Returns whether the start time of `node` has changed since this method first saw it."""
         first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
         return node.started_ms not in (0, first_ms)
 
@@ -127,8 +127,8 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
 
 
 def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) -> Iterator[str]:
-    """Yields a reason to wait for each shard without a leader, and for each voter outside `stopping` that has no
-    usable state or lacks what was committed at the poll `before`.
+    """Yields the reasons to wait before the nodes in `stopping` stop: a shard has no leader, or a voter on another node
+    has no usable state or lags. A voter lags if it lacks entries that were committed in the earlier status `before`.
     """
     for finding in cluster.findings:
         if finding.code in ("replica_verifying", "state_lost") and finding.node not in stopping:

@@ -36,9 +36,10 @@ STANDARD_ERROR = 2
 
 
 def fetch_cluster(target: Target) -> Cluster:
-    """Returns the cluster's status before a rolling restart. Raises: `CliError` without retries if no node responds,
-    because the address may be wrong, and if the credentials are a node's `admin.token`, which its restart would
-    replace.
+    """Returns the cluster's status before a rolling restart. It does not retry, because the address may be wrong.
+
+    Raises: `CliError` if no node responds, or if the credentials are a node's `admin.token`, which is invalid once that
+    node restarts.
     """
     if target.has_node_token:
         raise CliError(
