@@ -97,7 +97,9 @@ class AsyncDriver:
         await self.transport.close()
 
     async def _run_step(self, step: Step) -> Any:
-        """Performs one I/O step. Returns the response or `CallFailure` of each call, a shielded flow's result, or None."""
+        """Performs one I/O step. Returns a response or `CallFailure` for a call, a list of those for parallel calls,
+        the flow's result for `Shielded`, and None for a wait.
+        """
         match step:
             case ClientCall():
                 return await self._call(step)
@@ -158,8 +160,8 @@ class AsyncDriver:
 
 
 async def _await_shielded(task: asyncio.Task[T]) -> T:
-    """Returns the result of `task`. If the caller is cancelled, the task goes on, and the caller still waits up to
-    `LINGER_SECONDS` for it, because the event loop may end with the caller.
+    """Returns the result of `task`, which keeps running if the caller is cancelled. A cancelled caller still waits up
+    to `LINGER_SECONDS` for the task, because the event loop may stop as soon as the caller ends.
     """
     try:
         await asyncio.wait([task])

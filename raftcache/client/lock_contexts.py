@@ -235,9 +235,10 @@ class _OpenBlocks(Generic[T]):
         self._blocks.append(_WithBlock(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:
-        """Removes the block that `frame` or the thread or task `owner` entered last, and returns its context manager.
+        """Removes the block that is being exited, and returns its context manager. That is the latest block of `frame`,
+        or else the latest of the thread or task `owner`, or else the only open block.
 
-        Raises: `RuntimeError` if neither has entered a block, unless exactly one block is open.
+        Raises: `RuntimeError` if there is no such block.
         """
         blocks = self._blocks.copy()
         own = [each for each in blocks if each.frame is frame] or [each for each in blocks if each.owner == owner]
@@ -250,7 +251,8 @@ class _OpenBlocks(Generic[T]):
 
 @contextmanager
 def _forbid_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
-    """Surrounds the acquisition of `wanted`, and then records it as held by the thread or task `owner`.
+    """Keeps the thread or task `owner` from acquiring a lock twice. The `with` block acquires `wanted`, which is then
+    recorded as held.
 
     Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
     """

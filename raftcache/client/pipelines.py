@@ -299,9 +299,8 @@ class AsyncPipeline(AsyncPipelineMethods):
 
 
 def _avoid_endpoint_if_failing(core: ClientCore, state: PipelineState[Any]) -> None:
-    """Makes the next pipeline use another endpoint if this pipeline ended with failures.
-
-    A node that is cut off from the cluster still responds to the ping by which a pipeline picks its endpoint.
+    """Makes the next pipeline use another endpoint if this pipeline ended with failures. The ping that picks an
+    endpoint is not enough, because a node that is cut off from the cluster still responds to it.
     """
     if state.failing:
         core.routes.on_not_leader(NO_SHARD, state.endpoint, "")

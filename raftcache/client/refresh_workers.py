@@ -46,8 +46,8 @@ class RefreshThreads:
         self._closed = False
 
     def submit(self, key: Hashable, refresh: Callable[[], None]) -> bool:
-        """Queues `refresh`, which must not raise, unless one with this `key` is queued or running. Returns False if it
-        is dropped, because the queue is full or closed.
+        """Queues `refresh`, unless a refresh of `key` is already queued or running. Returns False if `refresh` is
+        dropped because the queue is full or closed. `refresh` must not raise.
         """
         with self._changed:
             if key not in self._pending:
@@ -118,8 +118,8 @@ class RefreshTasks:
         self._closed = False
 
     def submit(self, key: Hashable, refresh: Callable[[], Awaitable[None]]) -> bool:
-        """Queues `refresh`, which must not raise, unless one with this `key` is queued or running. Returns False if it
-        is dropped, because the queue is full or closed.
+        """Queues `refresh`, unless a refresh of `key` is already queued or running. Returns False if `refresh` is
+        dropped because the queue is full or closed. `refresh` must not raise.
         """
         import asyncio
 

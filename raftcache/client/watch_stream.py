@@ -83,7 +83,7 @@ class _ResumeState:
         return self._endpoint
 
     def _on_waited(self, began: float) -> None:
-        """Adds the time since `began` to the seconds waited for any response, and to those waited for a complete one."""
+        """Counts the time since `began` towards both `_silent_seconds` and `_failing_seconds`."""
         waited = self._now() - began
         self._silent_seconds += waited
         self._failing_seconds += waited

@@ -167,8 +167,8 @@ def _field(field: str, arguments: Mapping[str, Any]) -> Any:
 
 
 def _field_text(value: Any, conversion: str | None) -> str:
-    """Returns the text of a field's value in a key. Containers get a canonical form, because a set prints in another
-    order in each process.
+    """Formats the value of a template field for a cache key. Containers get a canonical form, because a set prints in a
+    different order in each process.
     """
     if isinstance(value, _CONTAINERS):
         return canonical_text(value, sort_dicts=True)

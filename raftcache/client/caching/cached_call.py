@@ -61,20 +61,20 @@ little to a short computation, and a long one is polled five times a second.
 """
 TOKEN_BYTES = 16
 REFRESH_AHEAD_FRACTION = 0.25
-"""The final part of a result's TTL in which a hit starts a background refresh, if the result has no stale period. A
-result that is read all the time is then computed a third more often.
+"""A hit in this last fraction of a result's TTL starts a background refresh, if the result has no `stale_ttl`. A result
+that is read all the time is then computed a third more often.
 """
 COMPUTATIONS_AWAITED_MAX = 2
-"""How many computations by other callers one caller waits for before it computes by itself. One may die and the next
-succeed; but if results are never stored, callers must not queue up.
+"""How many computations by other callers a caller waits for before it computes the result itself. Two allow for one
+computing caller that dies. The limit keeps callers from queueing up if results are never stored.
 """
 
 _HEADER = Struct(">16s16sd?")
-"""The header of a stored result: the call's variant (see `CallKey`), the fingerprint that detects invalidation, the
-final seconds of the TTL in which the result is stale, and whether it is None. The encoded value follows.
+"""The header of a stored result: the call's variant (see `CallKey`), the fingerprint that detects invalidation,
+`stale_ttl` in seconds, and whether the result is None. The encoded value follows.
 """
 _FORMAT = b"raftcache memo 3"
-"""The version of the storage format. Each result stores a hash that covers it, so results of another format are misses.
+"""The version of the storage format. It is part of each result's fingerprint, so results in another format are misses.
 """
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
 """The `@cached` calls that took the right to compute a result in this `contextvars` context, or in the one that it was
@@ -128,8 +128,8 @@ class _Lookup:
     entry: Entry | None
     tags: list[Entry | None]
     generation: int
-    """If several results share one cache key, the revision that created the first of them, whose deletion invalidates
-    the others. It is 0 if `key` holds that first result.
+    """The create revision of the first result, if several results share one cache key. It is part of the other results'
+    fingerprints, so deleting the first invalidates them all. It is 0 if `key` holds the first result.
     """
 
 
@@ -303,8 +303,8 @@ class CachedCall:
         return tokens
 
     def _lease_for(self, key: bytes) -> Flow[int]:
-        """Returns the id of the lease for `key`, which is granted on first use. The lease lasts long enough to wait for
-        other callers, and then to overrun `compute_timeout` by `OVERDUE_SECONDS`.
+        """Returns the id of the lease for `key`, and grants the lease on first use. Its TTL covers the wait for other
+        callers, plus `compute_timeout`, plus `OVERDUE_SECONDS`.
         """
         ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
 

@@ -47,10 +47,11 @@ _DEFINITIONS: dict[tuple[Hashable, str, bytes], _Definition] = {}
 
 
 def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
-    """Returns the prefix of the default keys of `function`, and registers it to detect clashes of names. Functions with
-    an equal `key_space` store their results in the same cluster and namespace.
+    """Returns the prefix of the default cache keys of `function`, and registers the function to detect name clashes.
+    `key_space` identifies the cluster and namespace that store its results.
 
-    Raises: `TypeError` if the function has no name, or shares it with another of this process and key space.
+    Raises: `TypeError` if the function has no name, or another function of this process and key space has the same
+    name.
     """
     inner = inspect.unwrap(function, stop=inspect.ismethod)
     if not isinstance(inner, FunctionType) or inner.__name__ == "<lambda>":

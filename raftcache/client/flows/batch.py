@@ -133,8 +133,8 @@ class BatchRun:
         return item.reserved is not None or self._core.sessions is None or not item.operation.kind.writes
 
     def _reserve_sequences(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
-        """Reserves sequence numbers for as many writes among `candidates` as possible. Afterwards at least one
-        operation can be sent, or the last failure is returned.
+        """Reserves sequence numbers for as many writes among `candidates` as possible. Returns the last failure, if
+        any. If there was no failure, at least one operation is ready to be sent.
         """
         sessions = self._core.sessions
         if sessions is None:

@@ -54,7 +54,7 @@ _ALSO_RETRYABLE = frozenset(
         Corruption.reason,
     }
 )
-"""The reasons of errors that the server does not mark as `retryable`, but that the client retries all the same."""
+"""The `reason` of each error that the client retries even though the server does not mark it as `retryable`."""
 
 _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
     # The other end's gRPC library refused to read a message of this size.
@@ -111,7 +111,8 @@ def failure_from_status(endpoint: str, code: int, message: str, details: bytes) 
 def never_sent(endpoint: str, why: str, error_class: type[RaftCacheError] = Unavailable) -> CallFailure:
     """Returns the definite failure of a request of which no byte was sent.
 
-    It is retryable whatever its class, because another endpoint may accept a certificate that this one refuses.
+    The failure is retryable for any `error_class`, because another endpoint may accept a certificate that this endpoint
+    refuses.
     """
     error = error_class(f"cannot connect: {endpoint}: {why}")
     return CallFailure(error, definite=True, retryable=True, unreachable=True)

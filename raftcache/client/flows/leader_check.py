@@ -22,7 +22,8 @@ REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
 def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
     """Returns True if the endpoint of `call` still reports `leaders`, or does not respond.
 
-    `leaders` maps each shard that `call` writes to its leader's address when `call` was sent, or to None if unknown.
+    `leaders` has an item for each shard that `call` writes to. The value is the leader's address at the time when
+    `call` was sent, or None if it was unknown.
     """
     routes, now_ns = core.routes, core.clock.monotonic_ns()
     report = routes.leader_reports.get(call.endpoint)

@@ -193,7 +193,9 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Frees room in the window once the futures of `settled` are completed, so slow callbacks slow the pipeline."""
+        """Frees the room of `settled` in the window. It is called only after their futures are completed, so that slow
+        callbacks slow down the pipeline.
+        """
         self._unfinished -= len(settled)
 
     def expires_in(self) -> float | None:
@@ -234,8 +236,9 @@ class PipelineState(Generic[F]):
 
 
 def _not_sent(message: str, cause: RaftCacheError) -> RaftCacheError:
-    """Returns the error of an operation that was not sent, because `cause` has ended its pipeline. It is `Unavailable`,
-    unless the cause is a refusal of access, which a new pipeline would meet as well.
+    """Returns the error for an operation that was not sent because `cause` ended its pipeline. The error is normally
+    `Unavailable`. `Unauthenticated` and `PermissionDenied` keep their type, because a new pipeline would fail in the
+    same way.
     """
     kind = type(cause) if isinstance(cause, Unauthenticated | PermissionDenied) else Unavailable
     return kind(f"{message}: {cause.message}")

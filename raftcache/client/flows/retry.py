@@ -53,20 +53,20 @@ from raftcache.errors import (
 BACKOFF_SECONDS_MIN = 0.01
 BACKOFF_SECONDS_MAX = 0.5
 BACKOFF_DOUBLINGS_MAX = 6
-"""How often the retry backoff doubles at most. 10 ms doubled six times is past the maximum."""
+"""The most times that the retry backoff doubles. 10 ms doubled six times exceeds `BACKOFF_SECONDS_MAX`."""
 RECALL_BACKOFF_SECONDS = 0.04
 """The longest backoff of a write that waits for the recall of another client's copy. The backoff does not grow, because
 that wait is bounded, and is no sign of overload.
 """
 ATTEMPT_SECONDS_MAX = 2.0
-"""The timeout of one attempt of a read, so that a node that is cut off does not use up the whole call. It is longer
-than an election, which nodes wait for by themselves.
+"""The timeout of one attempt of a read, so that an unreachable node does not use up the call's whole timeout. It is
+longer than an election, because a node holds requests while it waits for a new leader.
 """
 SHORT_ATTEMPT_SECONDS = 1.0
-"""An attempt with a shorter timeout may have had no time to connect. This is half of the transports' connect timeout."""
+"""The timeout below which an attempt may have had no time to connect: half of the transports' connect timeout."""
 RETRY_AFTER_SECONDS_MAX = 1.0
-"""If a node asks for a longer delay than this before a retry, and the call has no time for it, the caller gets the
-node's error instead of `DeadlineExceeded`.
+"""The longest retry delay requested by a node that counts as brief. A call that has no time for a longer delay raises
+the node's error instead of `DeadlineExceeded`.
 """
 
 
@@ -332,8 +332,8 @@ class RetryState:
         return all(isinstance(self._causes.get(each), WrongPort) for each in self._core.options.endpoints)
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
-        """Returns the error to report for `failure`. If the attempt had too little time to connect, that is the
-        endpoint's previous error, which says more.
+        """Returns the error to report for `failure`. If the attempt had too little time to connect, it returns the
+        endpoint's previous error, which is more informative.
         """
         if failure.timed_out and failure.definite and self.attempt_timeout < SHORT_ATTEMPT_SECONDS:
             return self._causes.get(self.endpoint, failure.error)

@@ -30,9 +30,11 @@ from raftcache.v1 import shard_map_pb2, types_pb2
 AVOID_SECONDS = 1.0
 """How long the client avoids an endpoint that was unreachable. A process takes about as long to restart."""
 UNRESPONSIVE_SECONDS = 1.75
-"""How long attempts must time out on an endpoint before the client avoids it. A transport needs 1.5 s to detect a
-silent connection. A client that moved on earlier would try each of its dropped connections in turn, and never detect
-that."""
+"""The client avoids an endpoint once attempts have kept timing out there for this long.
+
+The time exceeds the 1.5 s that a transport needs to detect a silent connection. A client that moved on earlier would
+try its dead connections in turn, and never find out that they are dead.
+"""
 
 NO_SHARD = -1
 """The shard number that stands for an unknown shard, or for a request that belongs to no shard."""
@@ -67,16 +69,19 @@ class SlotTable:
 
 @dataclass(slots=True)
 class LeaderReport:
-    """One node's recent list of the shards' leaders, which all slow writes to that node share."""
+    """The shards' leaders, as one node has recently reported them. A slow write checks whether its leader has changed,
+    and all slow writes to the same node share this report.
+    """
 
     requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
-    """The endpoint's shard map. While a request for it is in flight, this is the previous response if that is recent,
-    and otherwise None.
+    """The endpoint's shard map. During a refresh, it is the previous map if that is still recent, and otherwise None.
     """
 
     def is_recent(self, now_ns: int) -> bool:
-        """Returns whether the report is fresh enough to reuse: it is newer than any write that counts as slow by now."""
+        """Returns whether the report is fresh enough to reuse. A fresh report was requested after every write that now
+        counts as slow was sent.
+        """
         return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 
@@ -90,7 +95,7 @@ class ClientRoutes:
         self._random = random
         self.table: SlotTable | None = None
         self._pinned_slot = -1
-        """The slot of all keys of the client's namespace if that is pinned, and otherwise -1."""
+        """The slot to which the client's namespace is pinned, or -1 if it is not pinned."""
         self.needs_refresh = True
         """Whether the shard map is missing or known to be out of date. The next call that needs it fetches it."""
         self._map_endpoint = ""
@@ -120,7 +125,8 @@ class ClientRoutes:
     def shard_of(self, slot: int, *, of_key: bool = True) -> int:
         """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative.
 
-        With `of_key`, the slot of a pinned namespace replaces `slot`. Pass False for the slot of a lease.
+        `of_key` says that `slot` was computed from a key. If the client's namespace is pinned, the pinned slot is then
+        used instead. Pass False for the slot of a lease.
         """
         table = self.table
         if table is None or slot < 0:

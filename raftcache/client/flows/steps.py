@@ -112,7 +112,8 @@ RunFlow = Callable[[Flow[bool]], bool]
 
 
 def shielded(flow: Flow[None]) -> Flow[None]:
-    """Runs `flow` to its end, even if the caller's task is cancelled. Use it to acquire or release what others wait for.
+    """Runs `flow` to its end, even if the caller's task is cancelled. Use it to acquire or release a resource that
+    others wait for, such as a lock.
 
     A cancelled caller is not resumed, so `flow` itself must record what it has acquired.
     """

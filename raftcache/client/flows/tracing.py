@@ -19,7 +19,9 @@ from raftcache.errors import RaftCacheError
 from raftcache.version import VERSION
 
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.33.0"
-"""Names the release of OpenTelemetry's semantic conventions in which those for databases became stable."""
+"""The release of OpenTelemetry's semantic conventions that the spans follow. It is the first with stable database
+conventions.
+"""
 
 
 class ClientTracer:
@@ -70,8 +72,8 @@ class ClientSpan:
                 raise
 
     def record_outcome(self, outcome: object) -> None:
-        """Marks the span as failed if `outcome`, the result or exception of an operation, is its first error. A
-        condition that does not hold is an ordinary answer, and a cancellation is no error either.
+        """Marks the span as failed if `outcome`, an operation's result or exception, is an error. Only the first error
+        is recorded. `ConditionFailed` and cancellation do not count as errors.
         """
         if self._has_failed or not isinstance(outcome, Exception) or isinstance(outcome, ConditionFailed):
             return

@@ -297,7 +297,7 @@ def reserve_sequence(
     core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int, slot: int
 ) -> Generator[Step, Any, ReservedSequence | CallFailure]:
     """Reserves a sequence number in the session with `shard`. It opens the session if there is none, and waits while
-    the window is full. If it returns a failure, the write has not been sent.
+    the session has too many writes in flight. If it returns a failure, the write has not been sent.
     """
     if shard == NO_SHARD:
         core.routes.needs_refresh = True

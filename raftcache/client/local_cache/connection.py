@@ -31,7 +31,7 @@ from raftcache.v1.cache_pb2 import CacheResponse
 WANTED_MAX: Final = 8192
 """The most keys that wait to be fetched from one node. Beyond it, the oldest are skipped until their next miss."""
 RETRY_SECONDS: Final = 1.0
-"""How long a node is not dialed again after it could not be reached, or has refused the stream."""
+"""How long the client waits before redialing a node that was unreachable or refused the stream."""
 IDLE_SECONDS_MAX: Final = 15.0
 """The stream and its thread end when nothing was cached from the node for this long."""
 CLOSE_SECONDS: Final = 0.5

@@ -13,7 +13,7 @@ from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.v1.cache_pb2 import CacheHello, CacheRequest, CacheResponse
 
 FETCHES_MAX: Final = 4096
-"""The most keys of one shard that a client has asked to cache without a response yet."""
+"""The most unanswered requests to cache a key that a client may have per shard."""
 EXTENSIONS_PER_GRANT: Final = 3.2
 """How many times a client asks to extend a delegation within its granted duration. By default that is every 0.5 s, so
 the delegation survives two lost requests.
@@ -39,8 +39,8 @@ class CacheProtocol:
         self._outbox: list[CacheRequest] = []
 
     def hello(self, token: bytes) -> CacheRequest:
-        """Drops all keys cached from the node, and returns the first request of a new stream, which tells the node so.
-        `token` identifies the stream, and must be 16 new random bytes.
+        """Drops all copies that came from the node, and returns the first request of a new stream. That request tells
+        the node that the copies are gone. `token` identifies the stream, and must be 16 new random bytes.
         """
         self.end_all("unavailable")
         self._outbox, self._token = [], token

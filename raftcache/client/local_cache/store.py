@@ -30,7 +30,7 @@ SECOND_MISS_SECONDS: Final = 10.0
 UNREAD_SECONDS_MAX: Final = 60.0
 """A cached key is dropped if it was not read for this long, so that it stops counting against the node's limits."""
 MADV_WIPEONFORK: Final = 18
-"""The flag of madvise(2), since Linux 4.14, for which Python has no name."""
+"""The madvise(2) flag that zeroes memory in a forked child (Linux 4.14 and later). Python has no constant for it."""
 SECOND_CHANCES_MAX: Final = 16
 """The limit on how many recently read copies one eviction skips in its search for an unread one."""
 
@@ -42,7 +42,9 @@ class HeldDelegation:
         self.id = number
         self.shard = shard
         self.until = -math.inf
-        """Reads may be answered from the shard's cached keys before this time, in seconds on the cache's clock."""
+        """When the delegation expires, in seconds on the cache's clock. Until then, the shard's copies may answer
+        reads.
+        """
         self.keys: set[bytes] = set()
         self.fetching: dict[bytes, float] = {}
         """The keys that were requested and have no response yet, each with the time at which it was queued."""
@@ -56,7 +58,7 @@ class HeldDelegation:
 
 
 class _Copy:
-    """The cached entry of one key, or its absence."""
+    """The cached entry of one key, or the cached fact that the key does not exist."""
 
     __slots__ = ("delegation", "entry", "expires_at", "is_read", "key", "read_at", "until")
 
@@ -77,7 +79,9 @@ class _Copy:
 
 
 class _EntryDraft:
-    """An object with the memory layout of `Entry` whose fields can be assigned, and which then becomes an `Entry`."""
+    """A mutable class with the memory layout of the frozen `Entry`. An instance is filled in and then turned into an
+    `Entry`, which is faster than calling the constructor.
+    """
 
     __slots__ = Entry.__slots__
 
@@ -225,8 +229,8 @@ class CopyStore:
                 del self._by_text[key.decode()]
 
     def take_read(self, delegation: HeldDelegation, count: int) -> list[bytes]:
-        """Returns up to `count` keys of `delegation` that were read from the cache since they were last returned, and
-        makes them the last to be evicted.
+        """Takes up to `count` keys from the delegation's queue of cache hits, and returns them. It marks their copies
+        as the most recently used.
         """
         now, keys = self.now(), [delegation.read.popleft() for _ in range(min(count, len(delegation.read)))]
         for key in keys:

@@ -28,7 +28,9 @@ SECRET_BYTES_MIN = 32
 SIGNATURE_BYTES = 32
 """The length of an HMAC-SHA256 signature. A secret must be at least as long (RFC 2104, section 3)."""
 _PURPOSE = b"raftcache pickle\0"
-"""A prefix that is signed with each pickle, so that other data signed with the secret never passes for one."""
+"""A prefix that is signed with each pickle, so that other data signed with the same secret is never accepted as a
+pickle.
+"""
 
 
 @dataclass(frozen=True, slots=True)

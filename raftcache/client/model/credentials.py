@@ -39,7 +39,9 @@ class Credentials:
         return bool(self.user or self.password or self.token)
 
     def __repr__(self) -> str:
-        """Returns which kind of credentials these are. It omits even the user, which may be a misplaced secret."""
+        """Shows only the kind of credentials. It omits even the user name, in case a secret was passed there by
+        mistake.
+        """
         return f"<Credentials: {'token' if self.token else 'password' if self.password else 'none'}>"
 
     @property
@@ -107,7 +109,9 @@ class _SecretFile:
 
     path: str
     option: str
-    """The name of the option that gave the path. Errors name it and not the path, which may be a misplaced secret."""
+    """The name of the option that gave the path. Errors show it instead of the path, in case the secret itself was
+    passed as the path.
+    """
 
     def __call__(self) -> bytes:
         """Returns the file's content without a final line break. Raises: `ConfigError` if it is unreadable or empty."""

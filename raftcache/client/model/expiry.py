@@ -17,8 +17,9 @@ TTL_SECONDS_MAX: Final = 100 * 365 * 86_400
 
 
 def to_milliseconds(name: str, duration: Duration) -> int:
-    """Converts the argument `name` to whole milliseconds, rounded up. Raises: `InvalidRequest` unless it is above 0 and
-    at most 100 years.
+    """Converts `duration` to whole milliseconds, rounded up. `name` is the argument's name in errors.
+
+    Raises: `InvalidRequest` unless `duration` is above 0 and at most 100 years.
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= TTL_SECONDS_MAX:

@@ -250,7 +250,9 @@ def _fill_key_conditions(
     if_version: int | None,
     if_revision: int | None,
 ) -> None:
-    """Turns the `if_...` arguments of a put or delete into conditions. `add` appends an empty one to the request."""
+    """Turns the `if_...` arguments of a put or delete into conditions. `add` appends an empty condition to the request,
+    and returns it.
+    """
     if if_absent or if_exists:
         if if_absent and if_exists:
             raise InvalidRequest("if_absent and if_exists cannot be combined")

@@ -51,9 +51,9 @@ itself.
 """
 
 RESPONSE_BYTES_MAX = (1 << 30) + (64 << 20)
-"""The largest response that the client accepts. It only protects against a foreign server: a node's responses are
-bounded by `limits.batch_reply_bytes_max`, at most 1 GiB, and a lower bound here would turn an applied write into an
-error.
+"""The largest response that the client accepts. It only protects against a server that is not raftcache, because
+`limits.batch_reply_bytes_max` keeps a node's responses within 1 GiB. A smaller limit here would turn an applied write
+into an error.
 """
 
 
@@ -213,8 +213,8 @@ def tls_of(url: ClientUrl) -> Tls | None:
 def complete_credentials(given: Credentials, endpoints: tuple[str, ...], environ: Mapping[str, str]) -> Credentials:
     """Returns the credentials `given`, completed from the environment variables if they lack a user or a secret.
 
-    If RAFTCACHE_ENDPOINTS is set, the environment's credentials are meant for those nodes. They are used only if it
-    lists all of `endpoints`. Raises: `ConfigError`.
+    If RAFTCACHE_ENDPOINTS is set, the environment's credentials are used only if that variable lists all of
+    `endpoints`, because they are meant for the listed nodes. Raises: `ConfigError`.
     """
     if given.token or (given.user and given.password):
         return given

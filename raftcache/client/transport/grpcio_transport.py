@@ -40,8 +40,8 @@ DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 NEVER_CONNECTED: Final = "failed to connect to all addresses"
 STREAM_REFUSED: Final = "Received RST_STREAM with error code 7"
-"""grpcio's error text for a call that the node refused unread, as `NEVER_CONNECTED` is for one that found no
-connection. If grpcio changes these texts, the outcome of such a call counts as unknown, which is safe.
+"""grpcio's error text for a call that the node refused without reading it. `NEVER_CONNECTED` is the text for a call
+that could not connect. If grpcio changes these texts, the outcome of such a call counts as unknown, which is safe.
 """
 CONNECT_SECONDS: Final = 1.5 * reconnect.CONNECT_SECONDS
 FAILOVER_DELAY_SECONDS: Final = 1.5 * reconnect.FAILOVER_DELAY_SECONDS

@@ -33,8 +33,8 @@ from raftcache.net.dial import dial
 from raftcache.net.tls_alerts import sending_alert
 
 CONNECTIONS_MAX: Final = 4
-"""The maximum number of connections to one endpoint. By default a node takes 20,000 calls at a time, from all clients
-together.
+"""The maximum number of connections to one endpoint. Each carries up to 1,000 calls. For comparison, a node by default
+accepts 20,000 concurrent calls from all clients together.
 """
 GRACEFUL_CLOSE_SECONDS: Final = 1.0
 """How long a closing client waits for its connections to shut down in an orderly way, before it aborts them."""
@@ -43,7 +43,7 @@ LOOP_ITERATIONS_TO_ABORT: Final = 3
 
 
 class Http2Channel:
-    """The asyncio connections of one client to one endpoint, and the calls that wait for one."""
+    """The asyncio connections of one client to one endpoint, and the calls that wait for a connection."""
 
     def __init__(
         self,

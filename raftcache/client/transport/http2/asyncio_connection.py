@@ -21,14 +21,15 @@ from raftcache.clock import NS_PER_SECOND, Clock
 KEEPALIVE_SECONDS: Final = 20.0
 """An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
 CHECK_DELAY_SECONDS: Final = 0.01
-"""The delay between the timer and the check for a silent node. The event loop reads its sockets meanwhile, because the
-acknowledgement of a PING may be waiting there if the loop was blocked.
+"""How long the check for a silent node waits after its timer has fired. This lets the event loop read its sockets
+first: if the loop was blocked, the acknowledgement of a PING may still be unread.
 """
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """The bytes that asyncio's transport may buffer before it pauses writing: a few milliseconds of a gigabit link."""
 CALLS_PER_WRITE_MAX: Final = 32
-"""The maximum number of calls in one write. With more, client and node alternate, one idle while the other works
-through hundreds of calls. At 64 outstanding reads that cost more than a third of the throughput.
+"""The maximum number of calls in one write to the socket. With larger writes, client and node stop working in parallel:
+each idles while the other handles hundreds of calls. With 64 reads outstanding, this idling cost more than a third of
+the throughput.
 """
 
 
@@ -80,8 +81,8 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         """Whether a call of `flush` is scheduled on the event loop."""
         self._timer: asyncio.TimerHandle | None = None
         self._idle = True
-        """Whether the timer is set for the keepalive of an idle connection, which is too late to notice that a call
-        gets no response.
+        """Whether the timer runs at the long keepalive interval of an idle connection. A new call must then shorten it,
+        so that a missing response is noticed in time.
         """
 
     # --- Calls --------------------------------------------------------------------------------------------------------

@@ -191,8 +191,8 @@ def open_connection(
 def _connected_socket(
     endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
 ) -> socket.socket:
-    """Returns a non-blocking socket that is connected to `endpoint`, after the TLS handshake if `tls` is given. The
-    host's addresses are rotated by `failed_before`, so that each retry begins with another one.
+    """Returns a non-blocking socket that is connected to `endpoint`, after the TLS handshake if `tls` is given.
+    `failed_before` counts the failed attempts, so that each retry begins with another of the host's addresses.
 
     Raises: `OSError` if connecting fails or times out; `ValueError` or `OverflowError` if `endpoint` is malformed.
     """

@@ -52,8 +52,8 @@ IDLE_SECONDS_MAX: Final = 60.0
 20 s later.
 """
 RECENT_NS: Final = 10 * NS_PER_MS
-"""A read uses a connection on which bytes arrived this recently without first checking that it is still open. The check
-is a system call, and a read that meets a closed connection is simply retried.
+"""If a connection has received bytes within this time, a read skips the check that it is still open. The check is a
+system call, and a read that meets a closed connection is simply retried.
 """
 _CLIENT_CLOSED: Final = "the client was closed"
 

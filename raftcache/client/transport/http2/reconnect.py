@@ -29,7 +29,7 @@ RECONNECT_SECONDS_MAX: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class DialFailure:
-    """Says why an attempt to connect has failed, and which error the calls get that have waited for it."""
+    """The reason why an attempt to connect has failed, and the error class for the calls that were waiting."""
 
     message: str
     error_class: type[RaftCacheError] = Unavailable
@@ -78,7 +78,8 @@ class DialHistory:
 def explain_dial_error(error: Exception, connection: ConnectionState | None) -> DialFailure:
     """Returns why an attempt to connect has failed with `error`.
 
-    There is a `connection` if the socket was connected, and the failure came before the node's first SETTINGS frame.
+    `connection` is None if the socket never connected. Otherwise the attempt failed while it waited for the node's
+    first SETTINGS frame.
     """
     # Imported late: a command without TLS starts faster without them.
     import ssl

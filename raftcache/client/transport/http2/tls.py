@@ -71,12 +71,14 @@ def client_context(tls: Tls) -> ssl.SSLContext:
 
 
 def describe_connection_error(error: BaseException) -> str:
-    """Returns why a connection to a node failed. For a refused certificate it says which side's it was."""
+    """Returns why a connection to a node failed. If a certificate was refused, it says whose: the client's or the
+    node's.
+    """
     return describe_dial_error(error, us="this client", them="the node")
 
 
 def error_class_of(error: BaseException | None) -> type[RaftCacheError]:
-    """Returns the error of the calls that were never sent because their connection has failed with `error`."""
+    """Returns the error class for calls that were never sent because their connection has failed with `error`."""
     return Unauthenticated if error is not None and is_certificate_refused(error) else Unavailable
 
 
