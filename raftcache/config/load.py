@@ -72,7 +72,9 @@ _WHAT_TO_USE = {
 """Advice for the settings that were removed or that people expect, by a pattern of their names."""
 
 _CLUSTER_PREFIXES = ("cluster", "replicas", "read-leases", "heal", "balance", "split", "client-cache", "jobs")
-"""The first words of the cluster's settings, which a higher layer declares. A test checks that none is missing."""
+"""The first words of the names of cluster settings. They are repeated here because a higher layer declares those
+settings. A test checks that none is missing.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +125,8 @@ def load(
 
 
 def implied_value(config: Config, section: str, key: str) -> object:
-    """Returns the value that `section.key` gets if the operator does not set it. That is its default, but one of
-    `DERIVED_LIMITS` rises to what the other settings in `config` require, rounded up to whole MiB.
+    """Returns the value that `section.key` gets if the operator does not set it, which is usually its default. A limit
+    in `DERIVED_LIMITS` is raised to the minimum that the other settings in `config` require, rounded up to whole MiB.
     """
     item = _field(section, key)
     if (section, key) not in DERIVED_LIMITS:

@@ -15,7 +15,7 @@ from raftcache.config.settings import ListenSection, TlsSection
 from raftcache.net.addresses import is_loopback, parse_address
 
 ALL_PORTS = ""
-"""The key of the value for all ports in the result of `parse_per_port`."""
+"""The key under which `parse_per_port` returns the default, which applies to ports without a value of their own."""
 OFF = "off"
 
 

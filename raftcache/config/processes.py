@@ -105,7 +105,7 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
 
 
 def _storage_per_node(storage: StorageSection, count: int) -> StorageSection:
-    """Returns the storage settings of one of `count` nodes that share a disk, its log limit and its scrub rate."""
+    """Returns the storage settings for one of `count` nodes on one disk. They share the log limit and the scrub rate."""
     log_bytes_min = max(LOG_SEGMENTS_MIN * storage.segment_bytes, storage.log_bytes_per_checkpoint)
     # All nodes see the same free space, and each needs a reserve in it for its own log.
     reserves = count * min(storage.disk_free_bytes_min, StorageSection().disk_free_bytes_min)

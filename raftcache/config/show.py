@@ -69,7 +69,9 @@ def _comment(text: str) -> str:
 
 
 def allowed_values(setting: Setting) -> str:
-    """Returns a sentence with the allowed values of a setting and a space before it, or "" if any text is allowed."""
+    """Returns a sentence such as " One of a, b." with a setting's allowed values, or "" if any text is allowed. The
+    sentence has a leading space.
+    """
     if setting.choices:
         return f" One of {', '.join(setting.choices)}."
     if setting.hi:

@@ -78,7 +78,7 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
 
 
 def minimum_of(config: Config, path: str) -> int:
-    """Returns the least value that the other limits require of the size limit `path`."""
+    """Returns the smallest valid value of the size setting `path`, given the other settings."""
     return max(
         least for name, _, least, _ in (*_limit_requirements(config), *_capacity_requirements(config)) if name == path
     )
@@ -222,7 +222,7 @@ def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port at which others would be told an address that they cannot dial."""
+    """Yields a violation for each port whose advertised address cannot be dialled, such as 0.0.0.0."""
     listen, path = config.listen, "listen.advertise"
     if has_port_number(general := parse_per_port(listen.advertise).get(ALL_PORTS, "")):
         yield ConfigViolation(
@@ -311,7 +311,7 @@ def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port beyond loopback without TLS or sign-in, unless `tls.insecure` allows that."""
+    """Yields a violation for each non-loopback port that lacks TLS or sign-in, unless `tls.insecure` allows that."""
     tls, auth = config.tls, config.auth
     for port in PORTS:
         address, own = getattr(config.listen, port), tls_of(tls, port)
