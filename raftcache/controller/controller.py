@@ -53,10 +53,12 @@ class Controller:
         self._metadata = metadata
         self._submit = submit
         self._last_metadata = registry.metadata
-        """The cluster metadata at the last tick. The job events up to it were logged by whichever node led then."""
+        """The cluster metadata at the last tick. A new leader of the catalog logs only the job events after this
+        version, because earlier leaders have logged the rest.
+        """
         self._away_ms: dict[NodeId, int] = {}
-        """For each node to which this one has no connection, how long that has lasted. Followers of the catalog count
-        too, so that a new leader need not wait for `heal.after` all over again.
+        """How long each node has been disconnected from this node. Followers of the catalog track this too, so that a
+        new leader need not wait for `heal.after` all over again.
         """
 
     def tick(self) -> None:
@@ -71,7 +73,7 @@ class Controller:
             self._tick_balancer(parts)
 
     def notices(self) -> list[str]:
-        """Returns messages for `raftcache status` about what the balancer should do and cannot."""
+        """Returns messages for `raftcache status` about necessary changes that the balancer cannot make."""
         return self.parts.balancer.notices if self.parts and self.parts.balancer else []
 
     def split_notices(self) -> list[str]:
@@ -120,8 +122,8 @@ class Controller:
             parts.balancer = None
 
     def _count_absences(self) -> None:
-        """Adds a tick to the time for which each disconnected node has been away, but only while this node's replica of
-        the catalog knows a leader. Otherwise this node may be the one that is cut off.
+        """Adds one tick to each disconnected node's time in `_away_ms`. The count pauses while the local catalog
+        replica knows no leader, because this node may then be cut off itself.
         """
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is None:

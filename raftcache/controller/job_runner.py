@@ -37,8 +37,8 @@ finish.
 """
 
 SHORT_RETENTION_MS: Final = 30_000
-"""How long a shard that was split is kept at most if it delays the removal of a node, or takes space on a full one.
-Clients retry for less time.
+"""The longest time that a split's closed parent is kept if it has a replica on a leaving or full node. Clients stop
+retrying sooner.
 """
 
 COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
@@ -46,8 +46,8 @@ COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
 
 
 def count_led_shards(registry: ReplicaRegistry, job_id: int) -> int | None:
-    """Returns the number of shards that this node leads, or None if it has not learned of the drain `job_id` yet. Until
-    then it accepts leaderships, so a count of 0 would prove nothing.
+    """Returns the number of shards that this node leads, or None if the node has not learned of the drain job `job_id`
+    yet. Until then it may still become a leader, so a count of 0 would prove nothing.
     """
     if job_id not in registry.metadata.jobs:
         return None
@@ -163,8 +163,8 @@ class JobRunner:
         )
 
     def _retention_over(self, metadata: ClusterMetadata, full: set[NodeId], now_ns: int) -> set[ShardId]:
-        """Returns the shards that this leader has seen closed for `split.retention`. No wall clock is used, so a wrong
-        one cannot remove a shard early.
+        """Returns the shards that have been closed for at least `split.retention`, counted from when this leader first
+        saw them closed. The time is monotonic, so a wrong wall clock cannot remove a shard early.
         """
         before, self._closed_since_ns, over = self._closed_since_ns, {}, set()
         for shard in metadata.shards.values():

@@ -21,7 +21,7 @@ from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.endpoint import ignore_response
 
 STEP_EVERY_TICKS = 5
-"""The number of ticks between two searches for new nodes at the addresses of members."""
+"""The ticks between two checks for an unknown node that answers at the address of a cluster member."""
 RPC_TIMEOUT_NS = 2_000 * NS_PER_MS
 
 

@@ -52,8 +52,8 @@ ROUND_TICKS: Final = 3
 lower a share, one to raise the other.
 """
 HOLDINGS_PER_TICK: Final = 64
-"""The pause between two rounds of quota allocation grows by one tick for this many pairs of shard and namespace. That
-keeps the allocator's share of CPU time constant.
+"""The pause between two rounds of quota allocation grows by `shards * namespaces
+HOLDINGS_PER_TICK` ticks. That keeps the allocator's share of CPU time constant.
 """
 HOLDINGS_PER_STEP: Final = 1024
 """After dividing limits for this many pairs of shard and namespace, the allocator lets the event loop run. It always
@@ -74,7 +74,7 @@ class UsageRound:
     shards: int
     """The number of shards that owned slots when the round began. With fewer reports it is not complete."""
     allocating: bool = False
-    """Whether the round takes no more reports, because their allocations are being computed."""
+    """Whether the allocator has begun to compute allocations. The round then accepts no more reports."""
 
 
 class QuotaAllocator:
@@ -164,8 +164,10 @@ class QuotaAllocator:
             self._round = None
 
     def _allocate(self, slots: dict[ShardId, SlotRanges], reports: dict[ShardId, ReplicaUsageReport]) -> Iterator[bool]:
-        """Computes new allocations, and sends those that have changed. It yields True wherever the event loop should
-        run. A pause does no harm, because an allocation replaces only the one that was reported.
+        """Computes new allocations, and sends those that have changed.
+
+        It yields True wherever the event loop should run. Reports may become stale meanwhile. That is safe, because a
+        shard accepts a new allocation only if it still has the one that it reported.
         """
         listed = self._registry.metadata.namespaces
         # A shard's leader may have added allocations of its own since the last one that was sent.

@@ -19,7 +19,9 @@ MARGIN_PARTS: Final = 16
 that do not grow.
 """
 GAIN_PARTS: Final = 128
-"""Quota is not moved to raise a share by less than 1/128 of it. That is not worth a log entry in every shard."""
+"""Quota is moved only if a share would grow by more than 1/128 of its size. A smaller gain is not worth a log entry in
+every shard.
+"""
 
 
 @dataclass(slots=True)
@@ -37,8 +39,8 @@ class QuotaClaim:
 
 
 def first_share(limit: int, ranges: SlotRanges) -> int:
-    """Returns the share of a new `limit` for the slots in `ranges`. It rounds at the ends of the ranges, so the shares
-    add up to the limit even if a split happens after only some of the shards have got theirs.
+    """Returns a shard's initial share of a new `limit`, in proportion to its slots `ranges`. Rounding is done at the
+    range boundaries, so the shares add up to `limit` even if a shard splits while they are being handed out.
     """
     return sum([limit * hi // SLOT_COUNT - limit * lo // SLOT_COUNT for lo, hi in ranges])
 
@@ -114,8 +116,8 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
-    """Returns each shard's usage plus its recently refused write, as far as `limit` allows. The shards that lack least
-    are served first.
+    """Returns the quota that each shard needs: its usage, plus the size of its recently refused write if that still
+    fits within `limit`. Shards with the smallest shortfall come first.
     """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)

@@ -20,7 +20,7 @@ from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.split.split_point import SPLIT_POINTS, SplitPoints
 
 REQUESTS_PER_ROUND_MAX: Final = 8
-"""The most shards whose split points one round asks for."""
+"""The most shards that are asked for their split points in one round of the balancer."""
 
 
 def with_automatic_split(
@@ -45,8 +45,8 @@ class AutoSplitter:
         self._stats = stats
         self._seen = SplitObservations()
         self._age_ms: dict[ShardId, int] = {}
-        """The age of each shard's split points. They are renewed after `balance.after`, because finding them takes a
-        leader some milliseconds.
+        """The age of each shard's cached split points. They are fetched again only at the age `balance.after`, because
+        a leader needs some milliseconds to find them.
         """
 
     def run_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int, *, is_balanced: bool) -> bool:

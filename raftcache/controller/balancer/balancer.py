@@ -49,7 +49,9 @@ ROUND_MS: Final = 5_000
 BUSY_ROUND_MS: Final = 1_000
 """The time between two rounds while the balancer has moves in progress. A small replica moves within this time."""
 ROUNDS_PER_WAIT: Final = 4
-"""The fewest rounds within `heal.after` and within `balance.after`. Short settings make rounds more frequent."""
+"""The minimum number of balancing rounds during each of the delays `heal.after` and `balance.after`. Short delays
+therefore make rounds more frequent.
+"""
 PAUSES_PER_SLICE: Final = 16
 """How many decisions and pauses the planner may yield in one event-loop iteration. That takes a few milliseconds with
 100 nodes.
@@ -103,8 +105,8 @@ class Balancer:
         self._stats = ClusterStats(away_ms)
         self.splits = AutoSplitter(env, metadata, self._stats)
         self._is_balanced = False
-        """Whether the last round found nothing to do, although no job, operator or unproven node kept it from
-        balancing.
+        """Whether the last round was free to balance, and found nothing to do. A round is free if no job is open, no
+        operator is active, and every node is `STEADY` or `DEAD`.
         """
         self._passed_ms = 0
         """The time since the last balancing round began."""
@@ -116,7 +118,7 @@ class Balancer:
         that somebody else is changing the cluster.
         """
         self._quiet_ms = 0
-        """How long no node has joined or left, and no job has changed or been open. The balancer's own jobs do not
+        """The time since a node last joined or left, or a job last changed or was open. The balancer's own jobs do not
         count.
         """
         self._stopped = False

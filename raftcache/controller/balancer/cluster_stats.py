@@ -22,27 +22,26 @@ from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
-"""The number of consecutive bad rounds of load reports after which a node or link has failed. A single one may be a
-lost message or a checkpoint.
+"""A node or link counts as failed after this many bad rounds of load reports in a row. A single bad round may be due to
+a lost message or a checkpoint.
 """
 DOUBLINGS_MAX: Final = 5
-"""How often failures can double the time for which a node must be healthy to count as steady, up to 32 times
-`balance.after`. A node that is healthy for twice that long starts afresh.
+"""The cap on an exponential backoff. Each failure doubles how long a node must be healthy to count as steady, up to 32
+times `balance.after`. Its failures are forgotten once it has been healthy for twice that maximum.
 """
 LAGGING_PERCENT: Final = 25
-"""A node is lagging if the share of time that its event loop loses to stalls is this many percentage points above the
-median node's. So nodes that lag equally keep their leaderships.
+"""A node is lagging if its stall time exceeds the median node's by this many percentage points. Stall time is the share
+of time that the event loop loses to stalls. The limit is relative, so nodes that all stall equally keep their
+leaderships.
 """
 CALM_PERCENT: Final = 10
-"""A node gets no more work if the share of time that its event loop loses to stalls is this many percentage points
-above the median node's.
-"""
+"""A node gets no more work if its event loop's stall time exceeds the median node's by this many percentage points."""
 STOPPED_MS: Final = 3_000
 """How long a replica must be stopped to count as failed. One that is rebuilding a damaged state usually runs again
 sooner.
 """
 SUSPECT_WAITS: Final = 10
-"""A node on which a replica has failed is avoided as a target of moves for this many times `balance.after`."""
+"""How long replica moves avoid a node after a replica has failed there, in multiples of `balance.after`."""
 
 
 @dataclass(slots=True)
@@ -63,7 +62,7 @@ class NodeStats:
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
-    """For each live node that this node cannot reach, the number of consecutive rounds in which that was so."""
+    """Maps each live node that this node cannot reach to the number of rounds in a row that it was unreachable."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
         """Returns the node's replicas that have been stopped for at least `duration_ms`. The set is empty if the node

@@ -89,8 +89,10 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 
 
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
-    """Returns the planner's view of each node. A node that is being replaced does not count as leaving if its successor
-    is dead or takes no replicas, so that the balancer rebuilds its replicas elsewhere.
+    """Returns the planner's view of each node.
+
+    If the successor of a node that is being replaced is dead or takes no replicas, the old node does not count as
+    leaving. The balancer then rebuilds the old node's replicas elsewhere.
     """
     views = {}
     for node, listed in metadata.nodes.items():

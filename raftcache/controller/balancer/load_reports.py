@@ -50,7 +50,7 @@ class LoadReport:
     swapped out or blocked.
     """
     spare_bytes: int
-    """The node's free disk space beyond twice `storage.disk_free_bytes_min`. It may be negative."""
+    """The node's free disk space minus 2 * `storage.disk_free_bytes_min`. It may be negative."""
     accepts_work: bool
     """Whether the node may get replicas and leaderships: it accepts writes, its disk does not hang, and it is not
     shutting down.
@@ -60,9 +60,9 @@ class LoadReport:
     free_bytes: int = 0
     """The bytes that the node can store before it refuses writes, or 0 if it refuses them now."""
     unreachable: list[NodeId] = field(default_factory=list)
-    """The members of the cluster to which the node has no connection, or can open no further one."""
+    """The cluster's nodes to which this node is not connected, or cannot open a new connection."""
     stopped_ms: dict[ReplicaId, int] = field(default_factory=dict)
-    """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
+    """For each replica of the node that has stopped or cannot be opened, how long it has been in that state."""
     cpu_percent: int = 0
     """The CPU time that the process has used lately, in per cent of one core."""
     snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
@@ -103,8 +103,8 @@ class LoadReporter:
         self._requests: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Updates the measurements. CPU time does not count as lag, because a leader that keeps this event loop busy
-        would do so on any other node too.
+        """Updates the measurements. CPU time does not count as lag, because moving a busy leader would only move that
+        load to another node.
         """
         env = self._env
         idle_ns = env.clock.monotonic_ns() - env.cpu_ns()

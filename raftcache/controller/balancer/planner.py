@@ -41,24 +41,25 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16
-"""With this many of the balancer's moves in progress, it plans no further healing. Twice `jobs.moves-max` applies
-instead if that is more. That setting also limits how many moves copy data at once.
+"""The number of its own running moves at which the balancer plans no more rebuilds of lost replicas. The actual limit
+is the larger of this and twice `jobs.moves-max`, but at most half of `OPEN_JOBS_MAX`. `jobs.moves-max` also limits how
+many moves copy data at once.
 """
 MOVES_MAX: Final = 4
-"""With this many of the balancer's moves in progress, it plans only moves that heal, because balancing can wait. Half
-of `jobs.moves-max` applies instead if that is more.
+"""The number of its own running moves at which the balancer plans only moves that rebuild lost replicas, because
+balancing can wait. The actual limit is the larger of this and half of `jobs.moves-max`.
 """
 LEADER_CHANGES_MAX: Final = 8
 """The most leader changes in one plan. Each transfer delays its shard's writes by two round trips."""
 SPARE_BYTES: Final = 256 * MIB
-"""The disk space that a move must leave free on its target, unless it heals. It keeps the replica from having to move
-again soon.
+"""The disk space that a move must leave free on its target, so that the replica need not move again soon. A move that
+rebuilds a lost replica is exempt.
 """
 SMALL_BYTES: Final = 64 * MIB
-"""At least this many bytes are needed to add as much to a node's load score as one more replica does."""
+"""The fewest stored bytes that add one point to a node's load score. Each replica also adds one point."""
 SMALL_LOAD: Final = 500
-"""At least this many requests per second are needed to add as much to a node's load score as one more leadership does.
-It is a few per cent of what one core can serve.
+"""The fewest requests per second that add one point to a node's load score. Each leadership also adds one point. This
+rate is a few per cent of what one core can serve.
 """
 SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
@@ -113,7 +114,10 @@ def _wide_outage(cluster: ClusterView) -> str:
 
 class _Planner:
     """Makes the decisions of one balancing round. It tracks each node's load and disk space as they will be after the
-    decisions so far. A node has two scores (`LoadScore`): one for its replicas, and one for its leaderships.
+    decisions so far.
+
+    A node has two scores (`LoadScore`): one for its replicas, and one for its leaderships. To *heal* is to rebuild a
+    lost replica.
     """
 
     def __init__(self, cluster: ClusterView) -> None:
@@ -134,9 +138,9 @@ class _Planner:
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
         receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
         self._receiver_hosts = {self._localities[node].host or node for node in receivers}
-        """The hosts on which a node may get replicas. A node without a `host` label stands for its host."""
+        """The hosts of the nodes that may get replicas. A node without a `host` label is listed by its node id."""
         self._spare_bytes_max = max([self._spare_bytes[node] for node in receivers], default=0)
-        """The most disk space that a node which may get replicas had to spare when this plan began."""
+        """The largest spare disk space among the nodes that may get replicas, as of the start of this plan."""
         self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
         self._eligible_nodes = {
             node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
@@ -343,8 +347,9 @@ class _Planner:
         )
 
     def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether the replica on `source` would share fewer failure domains with the other voters if it had a
-        host of its own in one of `domains`. Only the first `known` fields of `DomainOverlap` are compared.
+        """Returns whether moving the replica on `source` to one of `domains` would make it share fewer failure domains
+        with the other voters. It assumes that the replica gets a host of its own there. Only the first `known` fields
+        of `DomainOverlap` are compared.
         """
         others = [self._localities[node] for node in shard.voters if node != source]
         here = domain_overlap(self._localities[source], others)[:known]

@@ -10,24 +10,25 @@ from typing import Final
 from raftcache.ids import NodeId, ShardId
 
 UNITS_PER_AVERAGE: Final = 4
-"""The weight that an average shard gets for its size or request rate, in addition to 1 for existing. So with large or
-busy shards, four fifths of a node's score come from their size or rate.
+"""The points that an average shard adds to a node's score for its size or request rate, on top of the one point that
+every shard adds. So with large or busy shards, four fifths of a score come from size or rate.
 """
 MARGIN: Final = 1.25
-"""A shard moves only if the scores of two nodes differ by this many times its weight. At 1 the move would only swap
-their scores.
+"""A shard moves only if two nodes' scores differ by more than this many times the shard's contribution to a score. At a
+factor of 1, the move would only swap the two scores.
 """
 
 
 class LoadScore:
-    """Tracks which shards each node carries, and scores each node by their number and by their size or request rate.
+    """Tracks the shards on each node, and computes each node's load score. Each shard adds one point, plus points in
+    proportion to its size or request rate.
 
     The planner uses one instance for replicas and one for leaders.
     """
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
-        """`measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
-        one more shard. `noise` is the fraction by which a node's total varies by chance.
+        """`measures` has each shard's size or request rate. It takes a size or rate of at least `small` to add one
+        point to a score. `noise` is the fraction by which a node's total varies by chance.
         """
         self._measures = measures
         self._unit = max(small, sum(measures.values()) // max(1, UNITS_PER_AVERAGE * len(measures)))

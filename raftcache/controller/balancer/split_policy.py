@@ -30,30 +30,32 @@ from raftcache.shard.split.split_point import SplitPoint, SplitPoints
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 HALF_PERCENT_MIN: Final = 20
-"""The smallest percentage of a shard's size or load that either child of an automatic split may get. Only a slot with
-over 60 % can prevent that.
+"""Each child of an automatic split must get at least this percentage of the parent's size or load. Such a split is
+impossible only if one slot has over 60 %.
 """
 BUSY_CPU_PERCENT: Final = 70
 """The CPU use, in per cent of one core, from which a leader counts as busy."""
 HOT_SHARE: Final = 1.5
-"""A shard is hot if it gets this many times one node's share of all requests. Under even load no shard is, so a
-cluster that is busy everywhere is not split.
+"""A shard is hot if its request rate is at least this many times the mean rate per node. Under even load no shard is
+hot, so a cluster that is busy everywhere is not split.
 """
 HOT_WAITS: Final = 3
 """A shard is split by load once it has been hot for this many times `balance.after`. The balancer needs that long to
-move the other leaderships off its node, which may be enough.
+move other leaderships off the hot leader's node, which may make the split unnecessary.
 """
 CANCEL_WAITS: Final = 10
-"""After an operator has cancelled a split, none begins by itself for this many times `balance.after`."""
+"""After an operator cancels a split, automatic splits pause for this many times `balance.after`."""
 DOUBLINGS_MAX: Final = 10
-"""How often the wait after a failed split doubles. With the default of `balance.after`, it ends at 17 hours."""
+"""The most times that the wait after a failed split doubles. With the default `balance.after`, it reaches 17 hours."""
 RECORDS_MIN: Final = 1_000
-"""The fewest records from which a shard's data predicts a better split point than the middle of its slots."""
+"""The fewest records that a shard needs for its data to give a better split point than its middle slot."""
 SHARDS_PER_NODE_MAX: Final = 2
-"""With this many shards for each node, a node that leads none causes no split. Something else keeps it from leading."""
+"""Once the cluster has this many shards per node, no shard is split to give an idle node one to lead. There are enough
+shards then, so the node is idle for another reason.
+"""
 LOAD_SHARDS_PER_NODE_MAX: Final = 8
-"""With this many shards for each node, load causes no split. A hot spot that moves would otherwise add shards without
-end, and they cost throughput for good.
+"""Once the cluster has this many shards per node, hot shards are no longer split. A moving hot spot would otherwise add
+shards without end, and each shard costs throughput permanently.
 """
 LOOKAHEAD: Final = 4
 """The number of shards whose split points are asked for at once, in case the first ones cannot be divided."""
@@ -74,7 +76,7 @@ class SplitObservations:
     all_healthy_ms: int = 0
     """For how long all nodes have been up and have had disk space."""
     hot_ms: dict[ShardId, int] = field(default_factory=dict)
-    """For each shard that is hot now, how long it has been."""
+    """How long each currently hot shard has been hot."""
     points: dict[ShardId, SplitPoints] = field(default_factory=dict)
     """The recent split points of the shards that `SplitPlan.to_measure` has named."""
     is_balanced: bool = False
@@ -99,7 +101,7 @@ class SplitPlan:
     vain.
     """
     to_measure: list[ShardId] = field(default_factory=list)
-    """The shards whose split points later rounds need."""
+    """The shards whose split points must be measured for later rounds."""
     notices: list[str] = field(default_factory=list)
     """Messages about shards that are too large or too hot, and cannot be split. They stay the same from round to round."""
 
@@ -168,8 +170,8 @@ def _data_shards(cluster: ClusterView) -> list[ShardView]:
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
-    """Returns the shards that get at least `HOT_SHARE` times one node's share of all requests. A shard counts only if
-    its leader is busy, and another node uses at most half as much CPU time.
+    """Returns the shards whose request rate is at least `HOT_SHARE` times the mean rate per node. A shard counts only
+    if its leader is busy, and another node uses at most half as much CPU time.
     """
     shards = _data_shards(cluster)
     able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
@@ -185,7 +187,7 @@ def _hot_shards(cluster: ClusterView) -> list[ShardId]:
 
 
 def _receivers(cluster: ClusterView) -> list[NodeId]:
-    """Returns the nodes that may get the children of any shard, even of the largest."""
+    """Returns the usable nodes that have enough disk space for the children of even the largest shard."""
     needed = DISK_SPACE_FACTOR * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
     return [
         node
@@ -196,7 +198,7 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
     """Returns the nodes among `receivers` that lead no shard, and so justify a split. If there are enough shards for
-    all receivers, it returns none until the balancer has had its chance to move one.
+    all receivers, the list is empty until the balancer has nothing left to move.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
@@ -210,7 +212,7 @@ def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[N
 def _candidates(
     cluster: ClusterView, seen: SplitObservations, idle: list[NodeId]
 ) -> list[tuple[ShardView, SplitTrigger]]:
-    """Returns the shards that there is a reason to split, each with that reason, the most urgent first."""
+    """Returns `(shard, reason)` for each candidate for a split, the most urgent first."""
     shards, settings = _data_shards(cluster), cluster.settings
     large = [shard for shard in shards if shard.state_bytes > settings.split_size_bytes]
     hot = [shard for shard in shards if seen.hot_ms.get(shard.shard, 0) >= HOT_WAITS * settings.balance_after_ms]
@@ -239,8 +241,9 @@ def _divisible(
     seen: SplitObservations,
     plan: SplitPlan,
 ) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
-    """Returns up to `LOOKAHEAD` of the `candidates`, each with the slot at which to split it, or None if that is not
-    known yet. It fills `plan.to_measure`. A shard that one slot dominates is left out, and may get a notice.
+    """Returns up to `LOOKAHEAD` of the `candidates` as `(shard, trigger, slot to split at)`, and fills
+    `plan.to_measure`. The slot is None if it is not known yet. A shard that one slot dominates is left out, and may get
+    a notice.
     """
     divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
     for shard, trigger in candidates:
