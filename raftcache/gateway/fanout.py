@@ -70,7 +70,7 @@ class Fanout:
         self._traceparent = traceparent
         self._rounds: Rounds[object] | None = None
         self._namespaces_epoch = 0
-        """The epoch of the list of namespaces when the generator began, and so looked up its namespace."""
+        """The epoch of the namespace list in which the generator looked up its namespace when it began."""
         self._replies: dict[int, Reply] = {}
         """The replies that have arrived, by their position in the round."""
         self._buffered_bytes = 0
@@ -127,7 +127,9 @@ class Fanout:
         self._policy.on_round_done(partial(self._advance, [arrived[each] for each in range(len(arrived))]))
 
     def _buffer_pages(self, replies: list[Reply]) -> None:
-        """Counts the memory of scan results that wait for other shards, or drops them beyond the node's limit."""
+        """Counts scan results as bytes in flight while they wait for the other shards' replies. If they would exceed
+        `limits.in_flight_bytes_max`, it replaces the round's results with an error.
+        """
         in_flight, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
         size = sum([_page_bytes(each) for each in replies])
         # A call that is alone passes even above the limit, or it could never end.
@@ -226,8 +228,8 @@ def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
 
 
 def require_same_namespace(*, of_token: int, current: int) -> None:
-    """Raises `NamespaceNotFound` unless a page token was issued for the namespace number `current`. Its slots and
-    revisions fit no other namespace.
+    """Raises `NamespaceNotFound` unless a page token's namespace number, `of_token`, equals `current`. The slots and
+    revisions in a token are valid only in its own namespace.
     """
     if of_token != current:
         raise NamespaceNotFound("the namespace was flushed or replaced meanwhile: start again without a token")
@@ -256,10 +258,11 @@ def follow_split(
 
 
 def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) -> tuple[list[T], bytes]:
-    """Merges the pages of several shards. `items` has their contents by stored key, and `next_keys` the key at which each
-    unfinished shard continues. Nothing from the lowest of those on is returned, because keys may be missing there.
+    """Merges the scan pages of several shards. Returns up to `limit` items in key order, and the key at which the next
+    page starts, which is empty at the end.
 
-    Returns up to `limit` items in order, and the key at which the next page starts, which is empty at the end.
+    `items` has the pages' contents by stored key. `next_keys` has the key at which each unfinished shard continues. The
+    result stops before the lowest of `next_keys`, because later keys may still be missing from `items`.
     """
     keys = sorted(items)
     end = min(next_keys + keys[limit : limit + 1], default=b"")
@@ -267,7 +270,9 @@ def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) ->
 
 
 def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds[bytes]:
-    """Returns a random key within `readable`, or empty bytes. Each range that has keys is equally likely."""
+    """Returns a random key within `readable`, or b"" if there is none. Each key range of `readable` that has keys is
+    equally likely to be picked.
+    """
     for lo, hi in random.sample(readable.ranges, len(readable.ranges)):
         key = yield from draw_key(shards, PickKey(random.getrandbits(64), namespace, lo, hi), random)
         if key:

@@ -95,7 +95,7 @@ def _unlimited_budget() -> SharedBudget:
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """What the gRPC services and the Redis server need to serve clients.
+    """The state and the request checks that the gRPC services and the Redis server share.
 
     In the checks of rights, `method` names the gRPC method for the audit log.
     """
@@ -134,8 +134,8 @@ class Gateway:
         return min(deadline_ns, now_ns + self.settings.deadline_max_ms * NS_PER_MS)
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Checks that a request which names a cluster has reached that cluster. It may not have, if the address now
-        belongs to a node of another one.
+        """Checks that a request has reached the cluster that it names. A client's stored address may by now belong to a
+        node of another cluster.
 
         Raises: `IdentityMismatch` if `cluster_id` names another cluster than this node's.
         """
@@ -232,8 +232,8 @@ class Gateway:
         return DEFAULT_NAME if number == DEFAULT_NAMESPACE else self.routes.namespace_name(number)
 
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:
-        """Returns all keys of the namespace that `peer` may read, to filter a call on the range `[lo, hi)`. A `hi` of
-        None means no upper bound.
+        """Returns the key prefixes that `peer` may read in the whole namespace. The caller uses them to filter the
+        range `[lo, hi)`. A `hi` of None means no upper bound.
 
         Raises: `PermissionDenied` if `peer` may read no key of the range; `Unauthenticated`; `Unavailable`.
         """

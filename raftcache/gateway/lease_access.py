@@ -33,8 +33,8 @@ from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 
 def needs_lease_check(operation: Operation) -> bool:
-    """Returns whether an admitted operation must go through a `CheckedLeaseRequest`: if it may wait for a lock, or if
-    it names a lease by id and its user may not read and write all keys.
+    """Returns whether an operation that passed `Gateway.admit` also needs a `CheckedLeaseRequest`. An operation that
+    may wait for a lock does. So does one that names a lease by id, unless its user may read and write all keys.
     """
     if isinstance(operation, ObserveLock):
         return operation.wait_ms > 0
@@ -88,10 +88,11 @@ class CheckedLeaseRequest:
         self._sink.deliver([reply])
 
     def _check_write(self, operation: LeaseOperation, found: LeaseResult) -> None:
-        """Checks that the user may renew or revoke the lease `found`, and lets `operation` use it if it has no owner.
+        """Checks that the user may renew or revoke the lease `found`. If the lease has no owner and the user could have
+        created it, the `LeaseScope` of `operation` is widened to allow it.
 
-        Raises: `PermissionDenied` if the lease is the user's own, and the user has lost the right on one of its keys.
-        Renewing also needs the rights on its lock.
+        Raises: `PermissionDenied` if the user owns the lease, but may no longer write one of its keys. Renewing a claim
+        to a lock also needs the rights on that lock.
         """
         if not found.lease:
             return

@@ -209,13 +209,13 @@ class ClientLimiter:
 
     def evict_anonymous(self) -> None:
         """Closes anonymous connections until they hold at most an eighth of `limits.in_flight_bytes_max`. That keeps
-        them from slowing down other clients, whose pipelines are throttled at a quarter of it.
+        them from slowing down other clients, whose pipelines are throttled at a quarter of the same limit.
         """
         self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8)
 
     def _evict_anonymous(self, excess: int) -> None:
-        """Frees `excess` bytes. It repeatedly finds the remote host whose anonymous connections hold the most, and
-        closes the largest of them.
+        """Frees `excess` bytes. It repeatedly finds the remote host whose anonymous connections hold the most bytes,
+        and closes that host's largest anonymous connection.
         """
         if excess <= 0:
             return
@@ -395,8 +395,8 @@ class ClientListener:
         return True
 
     def certificate_names(self, transport: asyncio.BaseTransport) -> tuple[str, ...]:
-        """Returns the names under which the client of an open connection may sign in by its verified certificate. There
-        are none if it has presented none, or a node's.
+        """Returns the names in the client's verified certificate, under which it may sign in. The result is empty if
+        the client has presented no certificate, or the certificate of a node.
         """
         secured = transport.get_extra_info("ssl_object")
         return () if self._tls is None or secured is None else self._tls.certificate_names(secured)

@@ -55,8 +55,8 @@ class SlowCalls:
         self._clock = clock
 
     def maybe_add(self, method: str, took_ns: int, login: Login, message: bytes) -> None:
-        """Remembers a finished call of `method`, such as `Get`, if it was slow, reads or writes keys, and its client has
-        signed in. `message` is the serialised request, or empty if that is gone.
+        """Records a finished call of `method`, such as `Get`, if it was slow. Only calls on keys by signed-in clients
+        count. `message` is the serialised request, or empty if the request is no longer available.
         """
         if took_ns >= self.threshold_ns and method in TIMED_METHODS and login.permissions is not None:
             key = _leading_key(message) if method in KEY_METHODS else b""
@@ -65,7 +65,9 @@ class SlowCalls:
 
 
 def _leading_key(message: bytes) -> bytes:
-    """Returns field 1, the key, of a serialised request if it comes first and has under 128 bytes, and otherwise b"".
-    The request is not parsed, because it may have megabytes, and calls are slow when the node is busiest.
+    """Returns the key (field 1) of a serialised request, or b"" unless the key comes first and is under 128 bytes.
+
+    Parsing the whole request would cost too much: it may have megabytes, and slow calls are recorded just when the node
+    is busiest.
     """
     return message[2 : 2 + message[1]] if len(message) > 2 and message[0] == 0x0A and message[1] < 0x80 else b""

@@ -51,12 +51,12 @@ UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
-"""The maximum number of reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed. That makes 32 MiB, the largest
+"""The maximum number of reads that drain a failed socket. At `READ_AHEAD_BYTES_MAX` each they cover 32 MiB, the largest
 receive buffer that Linux has by default.
 """
 DRAIN_TIMEOUT_NS: Final = 3_000 * NS_PER_MS
 """How long a stopping node waits for a client to pause between commands. After that, the client gets only the replies
-of the commands that have started. It is below the 5 s after which the listener aborts its connections.
+of the commands that have started. This timeout is below the 5 s after which the listener aborts its connections.
 """
 LINGER_NS: Final = 500 * NS_PER_MS
 """How long the client must be silent after the last reply before the socket is closed. If it were closed with unread
@@ -97,7 +97,7 @@ class RedisConnection(ClientSocket):
         self._sign_in_deadline_ns = 0
         """The time at which the connection is closed unless its client has signed in, or 0 if it need not sign in."""
         self._unauthenticated_reply_bytes = 0
-        """The bytes of the replies that were written since the client has had to sign in."""
+        """The bytes of replies written while the client is not signed in. `_require_sign_in` resets the count."""
         self.client: RedisClient = new_client(self)
 
     def unparsed_bytes(self) -> int:
@@ -251,8 +251,8 @@ class RedisConnection(ClientSocket):
             self._close(now_ns)
 
     def _is_drained(self) -> bool:
-        """Returns whether a requested graceful close may happen now. It never may after WATCH, because a client that
-        reconnects by itself would continue without the watch.
+        """Returns whether a requested graceful close may happen now. It returns False while a WATCH is active, because
+        a client that reconnects automatically would continue without the watch.
         """
         return self._draining_since_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
 

@@ -19,7 +19,9 @@ ELEMENTS_MAX: Final = 32
 
 
 class CallAuditor:
-    """Writes the calls of one admin method to the audit log, as often as its `Audit` value says."""
+    """Writes the calls of one admin method to the audit log. The method's `Audit` value says which calls: all, none, or
+    one a minute for each user, backup and result.
+    """
 
     def __init__(self, audit: Audit, clock: Clock) -> None:
         self._audit = audit
@@ -30,8 +32,8 @@ class CallAuditor:
 
     @contextmanager
     def recording(self, caller: AdminCaller, request: Message) -> Iterator[None]:
-        """Records the call that runs inside the block when it ends, however it ends. A call that is cancelled, or fails
-        in a way that leaves its effect open, has the result `OUTCOME_UNKNOWN`.
+        """Wraps one admin call, and records it when it succeeds or fails. The result is `OUTCOME_UNKNOWN` if the call
+        is cancelled, or has failed but may have taken effect.
         """
         # The call may delete its own user.
         user, result = caller.verified_user, OutcomeUnknown.reason
@@ -69,7 +71,8 @@ class CallAuditor:
 def describe_request(request: Message) -> str:
     """Returns the fields of an admin request as one line, such as `{name=ada roles=[admin] password=<hidden>}`.
 
-    Passwords, tokens, keys and values are all fields of bytes, so those are hidden, except for the prefix of a grant.
+    Fields of type `bytes` are hidden, because passwords, tokens, keys and values have that type. The prefix of a grant
+    is the exception.
     """
     parts = []
     for field, value in request.ListFields():

@@ -42,7 +42,7 @@ class AuthService:
         self._clock = clock
 
     async def who_am_i(self, _: auth_pb2.WhoAmIRequest, caller: AdminCaller) -> auth_pb2.WhoAmIResponse:
-        """Returns as whom the caller is signed in at this node, how, and what it may do."""
+        """Returns the caller's user, sign-in method, roles and rights at this node."""
         permissions, table, method = caller.permissions(), caller.authorizer.table, caller.sign_in_method
         user, token_id = table.users.get(permissions.user), token_id_of(caller.login.secret)
         return auth_pb2.WhoAmIResponse(
@@ -183,7 +183,7 @@ class AuthService:
     async def create_token(
         self, request: auth_pb2.CreateTokenRequest, caller: AdminCaller
     ) -> auth_pb2.CreateTokenResponse:
-        """Creates an API token, and returns it this once."""
+        """Creates an API token, and returns it with its secret, which cannot be retrieved later."""
         change, token, secret = await self._admin.tokens.create(
             caller,
             request.user,

@@ -85,7 +85,7 @@ class ClusterService:
     ) -> admin_pb2.ChangeReplicasResponse:
         """Starts a job that adds, removes, moves or promotes one replica of a shard.
 
-        Raises: `InvalidRequest` for an unknown action, or unless `target_node` is set for a move and only then.
+        Raises: `InvalidRequest` for an unknown action, a move without `target_node`, or another action with it.
         """
         action = _ACTIONS.get(request.action)
         if action is None:

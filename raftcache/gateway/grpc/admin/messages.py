@@ -42,7 +42,9 @@ def from_message(kind: type[Record], message: Message, /, omit: tuple[str, ...] 
 def _fields_to_copy(
     kind: type[Message], records: tuple[type, ...], omit: tuple[str, ...], given: tuple[str, ...]
 ) -> list[tuple[str, int]]:
-    """Returns the name of each field of `kind` that is not `given`, and the position of the record that has it."""
+    """Returns `(name, index)` for each field of the message type `kind` that is not in `given`. The field's value comes
+    from `records[index]`.
+    """
     wanted = set(kind.DESCRIPTOR.fields_by_name)
     lost = {name for record in records for name in _field_names(record)}.difference(wanted, omit)
     assert not lost, f"the message {kind.__name__} lacks {sorted(lost)}: add them to it, or to `omit`"

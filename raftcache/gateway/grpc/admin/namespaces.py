@@ -83,7 +83,7 @@ class NamespaceService:
         self, request: admin_pb2.ListNamespacesRequest, caller: AdminCaller
     ) -> admin_pb2.ListNamespacesResponse:
         """Returns the settings and statistics of all namespaces, or of the named one. A caller without the privilege
-        `monitor` sees only those in which it has a grant, and the statistics only of those that it may read entirely.
+        `monitor` sees only the namespaces in which it has a grant. It sees statistics only where it may read all keys.
         """
         permissions = caller.permissions()
 

@@ -63,7 +63,7 @@ def _admin_of_all_three(caller: AdminCaller, request: Any) -> None:
 
 
 def _own_user_or_admin(caller: AdminCaller, request: Any) -> None:
-    """Admits an administrator, and a caller whose request names no user but itself."""
+    """Admits any caller if `request.user` is empty or the caller's own name, and otherwise only an administrator."""
     if request.user not in ("", caller.permissions().user):
         caller.require(Privilege.ADMIN)
 

@@ -53,7 +53,7 @@ CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
 each takes milliseconds."""
 USER_CALLS_AT_ONCE_MAX = CALLS_AT_ONCE_MAX // 2
-"""The maximum number of one user's concurrent calls of an admin method that users without a privilege may call."""
+"""The most concurrent calls of one admin method by one user. It applies only to methods that need no privilege."""
 REQUEST_BYTES_MAX = 64 << 10
 """The maximum size of every admin request except those of `_LARGE_METHODS`. Requests hold names, addresses and
 reasons, some of which are stored in the cluster metadata."""
@@ -99,7 +99,7 @@ class _AdminMethod:
         return self._user_semaphores.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))
 
     async def _admit(self, caller: AdminCaller) -> None:
-        """Checks what needs no parsed request: that the caller is signed in, and has the method's privilege, if any.
+        """Checks that the caller is signed in, and has the method's privilege, if any. This needs no parsed request.
 
         Raises: `PermissionDenied`; the errors of `Authorizer.permissions`.
         """

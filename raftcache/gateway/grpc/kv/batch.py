@@ -29,8 +29,7 @@ from raftcache.statemachine.operations import Operation, value_bytes
 from raftcache.v1 import kv_pb2
 
 RUNNER_MEMORY_DIVISOR: Final = 4
-"""A stream or batch stops parsing while its operations in flight hold `limits.in_flight_bytes_max` divided by this
-number."""
+"""A stream or batch stops parsing while its operations in flight hold a quarter of `limits.in_flight_bytes_max`."""
 
 
 class Batch:
@@ -86,7 +85,9 @@ class Batch:
 
 
 class _StartedOperation:
-    """An accepted operation without a result. As its request's `token`, it links the reply to the batch."""
+    """An accepted operation that awaits its result. The request carries this object as its `token`, so that the reply
+    can be matched to its batch.
+    """
 
     __slots__ = ("batch", "generation", "method", "operation", "position", "request_bytes", "result", "slot")
 
@@ -170,8 +171,8 @@ class BatchRunner:
         self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
-        """Starts queued operations, after a password check if access control was switched on meanwhile. The finished
-        batches in `complete` go to `on_complete`.
+        """Starts queued operations, and passes the finished batches in `complete` to `on_complete`. If access control
+        was switched on meanwhile, the operations first wait for a password check.
         """
         authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
         if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):

@@ -124,7 +124,8 @@ class CacheStream:
             self._hub().update(client.delegations[number], update)
 
     def _check_rights(self, client: CachingClient) -> PrefixSet:
-        """Returns the keys that the client may read. If they have changed, it is asked to drop all its copies.
+        """Returns the set of keys that the client may read. If that set has changed, the client is asked to drop all
+        its copies.
 
         Raises: `Unauthenticated`, `Unavailable`.
         """
@@ -175,7 +176,7 @@ class CacheStream:
         self._finish(stopping_error())
 
     def cancel(self) -> None:
-        """Stops sending, because the stream has ended. Writers still wait for the client's copies to run out."""
+        """Stops sending, because the stream has ended. Writers still wait for the client's copies to expire."""
         self._is_finished = True
         self._subscription.close()
         if self._client is not None:

@@ -193,7 +193,7 @@ def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
 
 
 def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
-    """Returns the condition on `key` that the request's fencing token is current, or nothing if it has no token."""
+    """Returns a condition on `key` that checks the request's fencing token, or `()` if the request has no token."""
     if not message.HasField("guard"):
         return ()
     return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
@@ -389,7 +389,8 @@ def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
 
 
 def decode(gateway: Gateway, peer: Peer, converter: Converter, message: Any, namespace: str = "") -> Decoded:
-    """Decodes a request of `peer`. `namespace` is the enclosing batch's, which applies if the request names none.
+    """Decodes a request of `peer` into (operation, session stamp or None, consistency). A request that names no
+    namespace uses `namespace`, which comes from the enclosing batch.
 
     Raises: `InvalidRequest`; `NamespaceNotFound`; `PermissionDenied` if the client has no right in the namespace.
     """

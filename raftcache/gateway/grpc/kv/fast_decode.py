@@ -45,10 +45,11 @@ class PutColumns(NamedTuple):
 
 
 def strip_namespace(data: bytes) -> tuple[bytes, str]:
-    """Splits a trailing `namespace` field off a serialised request, and returns `(rest, name)`. Without one, it returns
-    `(data, "")`.
+    """Splits a trailing `namespace` field off a serialised request, and returns `(rest, name)`, or `(data, "")` if
+    there is no such field.
 
-    A value may happen to end in the same bytes. The rest is then truncated, and the decoders of this module reject it.
+    The end of a value may happen to look like this field. That is safe: `rest` is then a truncated message, which the
+    decoders of this module reject.
     """
     at = data.rfind(_NAMESPACE, -(NAMESPACE_NAME_BYTES_MAX + 3))
     name = b"" if at < 0 else data[at + 3 :]
@@ -88,8 +89,9 @@ def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None
 
 
 def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | None:
-    """Decodes a `BatchRequest` of at most `puts_max` puts, or returns None. Besides key and value, the puts may have
-    only a common TTL, and a session stamp on all or none of them.
+    """Decodes a `BatchRequest` of at most `puts_max` simple puts, and returns None for any other request. A simple put
+    has only a key, a value, and optionally a TTL and a session stamp. All puts must have the same TTL, and either all
+    or none a stamp.
 
     Most batches hold puts of one size. The framing bytes around key and value then repeat, and are compared instead of
     decoded.

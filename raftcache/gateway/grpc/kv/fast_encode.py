@@ -20,7 +20,7 @@ _VARINT_CONTINUED: Final = tuple(bytes([number | 0x80]) for number in range(0x80
 
 
 def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes | None:
-    """Returns the response to a Get or to a Put that returns no entry, or None for any other reply."""
+    """Returns the encoded response to a Get, or to a Put whose result holds no key entry. Otherwise returns None."""
     result = reply.result
     if type(result) is GetResult and type(operation) is Get:
         header = _cached_header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
@@ -32,8 +32,8 @@ def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints)
 
 
 def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
-    """Returns a serialised `BatchResponse` result for each of the successful puts that `reply` answers together. The
-    results differ only in their revision.
+    """Returns one serialised `BatchResponse` result for each of `revisions`. `reply` is the shared reply to several
+    successful puts, whose results differ only in their revision.
     """
     before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
     behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
@@ -80,7 +80,7 @@ def _hint(hint: LeaderHint | None) -> bytes:
 
 
 _cached_header = lru_cache(maxsize=64)(_header)
-"""A cached `_header` for reads. Those that one ReadIndex round confirms have the same index and revision."""
+"""A cached `_header` for reads. The reads of one ReadIndex round share an index and a revision, and so a header."""
 
 
 def _entry(entry: KeyEntry) -> bytes:

@@ -86,8 +86,10 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Returns whether the puts at `positions` can go to `shard` as one request, under the first one's session stamp. A
-    session of a split's parent does not qualify, because only the parent knows which of its writes took effect.
+    """Returns whether the puts at `positions` can go to `shard` as one request with the first put's session stamp.
+
+    They need consecutive sequence numbers in one session of `shard`. A session of a split's parent does not qualify,
+    because only the parent knows which of that session's writes took effect.
     """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
     if len(positions) < len(sessions):
@@ -251,7 +253,9 @@ class PutBatch:
 
 
 class PutBatchToken:
-    """Links a request's reply to its puts. `positions` is a tuple only for a single put that is being retried."""
+    """Links a request's reply to the puts at `positions` in `batch`. The type of `positions` marks a retry: it is a
+    tuple only for a single put that is being retried.
+    """
 
     def __init__(self, batch: PutBatch, positions: Sequence[int]) -> None:
         self.batch = batch
@@ -269,8 +273,8 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
     """Returns whether puts that have failed together must be retried one by one to learn their results.
 
-    `stamped` means that they are in a session. Then no put is applied twice, and only the client can resend them to
-    another shard.
+    `stamped` means that the puts belong to a session. A retry never applies such a put twice, but only the client can
+    resend it to another shard.
     """
     if stamped:
         return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))

@@ -21,8 +21,9 @@ from raftcache.v1 import kv_pb2
 RESPONSE_BYTES_DEFAULT: Final = 4 << 20
 """The size of the largest message that gRPC client libraries accept by default."""
 SERIALISED_AT_ONCE_BYTES: Final = RESPONSE_BYTES_DEFAULT // 2
-"""Results with up to so many bytes of values are serialised as one message, and further ones each alone. The protobuf
-library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB."""
+"""Results are serialised together until their values total this many bytes, and one by one beyond that. The protobuf
+library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB.
+"""
 _FIELD: Final = REPLY_BYTES_FIELD.decode()
 _NO_LIMIT: Final = 1 << 62
 
@@ -74,9 +75,10 @@ def encode_transaction_response(
 def encode_within_limit(
     response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, serialised: dict[int, bytes], bytes_max: int
 ) -> bytes:
-    """Returns the serialised response in at most `bytes_max` bytes. Results that do not fit become errors, the last ones first.
+    """Serialises `response` into at most `bytes_max` bytes. Results are replaced by errors, last first, until it fits.
 
-    `serialised` replaces results by position. Each of its values is a response that holds only that result.
+    `serialised` holds results that are already encoded, by position, and overrides those in `response`. Each is encoded
+    as a response with only that result.
     """
     if not serialised:
         data: bytes = response.SerializeToString()

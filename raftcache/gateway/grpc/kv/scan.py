@@ -88,7 +88,7 @@ class PageScan:
         """For each shard, the start of the next range of keys that the client may read, if there is one."""
 
     def rounds(self) -> Rounds[bytes]:
-        """Yields the scans of all shards at once, and returns the serialised response that their replies make.
+        """Yields the scans of all shards at once, and returns the serialised response built from their replies.
 
         Raises: `InvalidRequest`, `PermissionDenied`, `WrongShard`, `Unavailable` or `OutdatedMap`, all before it
         yields.
@@ -118,7 +118,7 @@ class PageScan:
         return scans
 
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
-        """Returns the scan's first two key ranges from `start_key` on that the client may read.
+        """Returns the first two key ranges that the client may read between `start_key` and the end of the scan.
 
         Raises: `PermissionDenied` if there are none.
         """

@@ -134,7 +134,7 @@ class SlotSequencer:
             self._join(queue, queue.waiting.popleft())
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Makes `request` ready beside those in flight on its slot, and marks concurrent writes as `ordered`."""
+        """Makes `request` ready while others are in flight on its slot, and marks concurrent writes as `ordered`."""
         if queue.kind != _READ:
             first = queue.unordered_write
             if first is not None:
@@ -168,7 +168,7 @@ def _kind_of(request: Request) -> int:
 
 
 def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
-    """Forbids the node to retry `write`. With `bound`, it also addresses the write to that shard."""
+    """Forbids the node to retry `write`. If `bound` is given, it also addresses the write to `bound.shard`."""
     write.ordered = True
     if bound is not None:
         write.shard = bound.shard

@@ -84,8 +84,8 @@ many bytes takes 10 ms or more, and serialising them as long again.
 """
 READ_RESPONSES_PER_FLUSH: Final = 32
 """Responses to reads are passed to the server in groups of this many, so that clients send their next reads while the
-rest is encoded. That raises the throughput of gets by a quarter at 64 outstanding, and by a third at 256. Responses to
-writes go together, because they share an fdatasync anyway.
+rest is encoded. That raises the throughput of gets by a quarter with 64 requests in flight, and by a third with 256.
+Responses to writes are passed all at once, because they share an fdatasync anyway.
 """
 
 
@@ -248,9 +248,9 @@ class _UnaryHandler:
             self._responses.append((call, batch.encode()))
 
     def _open_session(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Opens a session on the shard that the call names, or that owns the key which it names.
+        """Opens a session on the request's `shard`, or on the shard that owns the request's `key`.
 
-        Raises: `InvalidRequest` if it names neither; `NamespaceNotFound`.
+        Raises: `InvalidRequest` if neither is set; `NamespaceNotFound`.
         """
         request = parse(kv_pb2.OpenSessionRequest.FromString, call.message)
         target = request.WhichOneof("target")
@@ -308,7 +308,7 @@ _OTHER_METHODS: Final[dict[str, Callable[[_UnaryHandler, GrpcCall, int], None]]]
     f"/{SERVICE}/CloseSession": _UnaryHandler._close_session,
     f"/{SERVICE}/ShardMap": _UnaryHandler._shard_map,
 }
-"""The handler of each unary gRPC method that is not exactly one key or lease operation, by full method name."""
+"""The handlers of the unary gRPC methods that are not in `_OPERATION_METHODS`, by full method name."""
 
 
 def _fast_decode(converter: Converter, message: bytes) -> Decoded | None:

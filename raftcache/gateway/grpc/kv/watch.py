@@ -41,8 +41,8 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 next is built.
 """
 FRAGMENT_BYTES: Final = 1 << 20
-"""The size at which the events of one revision are split into another response. With one more event of two 1 MiB
-values, a response still fits gRPC's default limit of 4 MiB.
+"""The response size at which the remaining events of a revision go into another response. Even if its last event
+carries an old and a new value of 1 MiB each, a response fits gRPC's default limit of 4 MiB.
 """
 
 _EVENT_KINDS: Final = {
@@ -85,7 +85,8 @@ class WatchStream:
         self._deferred: deque[Iterator[bytes]] = deque()
         """The responses that wait for a later event-loop iteration, in order. They are encoded on demand."""
         self._finish_when_sent: Callable[[], None] | None = None
-        """The call that ends the stream, if it was asked to end while responses were still queued in `_deferred`."""
+        """The callback that ends the stream once the responses in `_deferred` are sent, or None if no end is pending.
+        """
         self._full = False
         """Whether the stream is paused. It pauses at `UNSENT_BYTES_MAX` unsent bytes, and resumes at half of that."""
         self._half_closed = False

@@ -89,8 +89,8 @@ class CallQueue:
         return first if all_signed_in else [each for each in first if not self._maybe_park(service, each)]
 
     def _maybe_park(self, service: int, call: GrpcCall) -> bool:
-        """Sets the call aside until its password is checked, and returns whether it did. A call whose client is signed
-        in waits only behind earlier ones of the same login.
+        """Parks the call if its password has yet to be checked, and returns whether it did. To keep the order, it also
+        parks a call while earlier calls of the same login and service are parked.
         """
         authorizer, login = self._gate.authorizer, call.peer.login
         if (service, login) in self._parked:

@@ -97,7 +97,7 @@ class GrpcioPeer:
 
 
 class GrpcioServer:
-    """The gRPC server on grpcio. Unlike the default one, it opens its own port."""
+    """The gRPC server that is built on the grpcio library. Unlike the default server, it opens its own port."""
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
         """grpcio does not report refused connections, so `clients.on_refused` is never called."""
@@ -178,7 +178,7 @@ class GrpcioServer:
                 future.set_result(response)
 
     def _flush(self) -> None:
-        """Dispatches the queued unary calls, and schedules itself again if the time budget left some."""
+        """Dispatches the queued unary calls. If the time budget runs out first, it schedules itself again."""
         self._scheduled = False
         if self._queue.dispatch():
             self._schedule()

@@ -175,7 +175,9 @@ class Handlers:
     """`too_large(method, size)` returns the error for an unread request of at least `size` bytes."""
     authorizer: Authorizer
     open_methods: frozenset[str] = frozenset()
-    """The awaited and streaming methods that are served without a sign-in. Their requests must be small."""
+    """The methods that a client may call without signing in. Each is an awaited or a streaming method, and its requests
+    must be small.
+    """
     unary: Mapping[str, UnaryService] = field(default_factory=dict)
     awaited: Mapping[str, AwaitedMethod] = field(default_factory=dict)
     streams: Mapping[str, StreamService] = field(default_factory=dict)

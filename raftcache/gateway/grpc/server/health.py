@@ -11,8 +11,9 @@ from raftcache.net.http2.grpc_wire import INVALID_ARGUMENT, NOT_FOUND
 
 SERVICE: Final = "grpc.health.v1.Health"
 REQUEST_BYTES_MAX: Final = 512
-"""The maximum size of a health request. It holds a service name, which a refusal repeats and a watcher keeps in
-memory."""
+"""The maximum size of a health request. It is small because the service name in the request is echoed in error
+messages, and kept in memory for each `Watch` stream.
+"""
 LIVENESS: Final = "liveness"
 READINESS: Final = "readiness"
 """The service name under which the health service reports whether the node is ready. Clients may also ask for

@@ -44,7 +44,9 @@ if TYPE_CHECKING:
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
 """The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
-"""How long the error for a refused call waits for the client to finish sending its request. Most clients need less."""
+"""How long the server waits for the rest of a refused call's request before it sends the error. Most clients finish
+sooner.
+"""
 RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
 """How long after a call's deadline the server itself ends it with DEADLINE_EXCEEDED. Normally the service responds
 first, because only it knows whether the request had an effect.
@@ -54,8 +56,8 @@ OPEN_MESSAGE_BYTES_MAX: Final = 4 << 10
 
 
 class CallTarget:
-    """What the headers of a gRPC request mean on one connection: which method is called, and by whom. Calls with equal
-    headers share one object.
+    """The method and the login that a gRPC request's headers resolve to. Calls with equal headers on one connection
+    share one object.
     """
 
     __slots__ = ("head", "login", "route")
@@ -145,8 +147,8 @@ class Http2Call:
         return reader
 
     def error_status_of(self, error: WireError) -> ErrorStatus:
-        """Returns the gRPC status for a request that could not be read. For one that is too large, the status names the
-        limit, unless the method needs no sign-in.
+        """Returns the gRPC status for a request that could not be read. If the request is too large and its method
+        requires a sign-in, the status names the size limit.
         """
         if self.route.is_open or not isinstance(error, MessageTooLarge):
             return error.error_status
@@ -165,8 +167,8 @@ class Http2Call:
 class RefusedCall(Http2Call):
     """A gRPC call that is refused because of its headers or a limit, and never reaches a service.
 
-    The error waits briefly for the end of the request. If a response overtakes one of its own messages, grpcio's
-    asyncio client reports INTERNAL instead of the real status.
+    The server waits briefly for the end of the request before it sends the error. If grpcio's asyncio client gets a
+    response while it is still sending a message, it reports INTERNAL instead of the real status.
     """
 
     __slots__ = ("_error_status", "_timer_started")

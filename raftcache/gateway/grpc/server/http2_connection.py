@@ -70,8 +70,8 @@ RESERVED_BYTES_MAX: Final = 32 << 20
 wait, with their first 64 KiB buffered.
 """
 UNSENT_BYTES_MAX: Final = 128 << 20
-"""The bytes of responses that may wait on one connection for a client that does not read them. That is four of the
-largest, with the default `limits.batch_reply_bytes_max`.
+"""The most bytes of responses that may wait on one connection for a client that does not read them. With the default
+`limits.batch_reply_bytes_max`, four responses of the maximum size fit.
 """
 SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
@@ -134,7 +134,7 @@ class GrpcConnection(asyncio.Protocol):
         self.login: Login | None = None
         """The credentials of the latest call on this connection, or None before the first."""
         self.anonymous_streams = 0
-        """The number of open streams whose client was not signed in, which only the health service accepts."""
+        """The number of open streams that began without a sign-in. Only the health service accepts such streams."""
         self._authorizer = server.gate.authorizer
         self._anonymous = False
         """Whether access control was on when the client connected, and none of its calls has signed in since."""
@@ -446,7 +446,7 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(call, missing)
 
     def release(self, call: Http2Call) -> None:
-        """Cancels the reservation that `call` has or awaits, and grants those of waiting calls that now fit."""
+        """Cancels the granted or pending reservation of `call`, and grants the pending reservations that now fit."""
         if call.reserved_bytes < 0:
             self._waiting_for_window.remove(call)
         else:

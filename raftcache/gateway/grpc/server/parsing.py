@@ -18,8 +18,9 @@ FIELDS_MAX: Final = 16_384
 about 1,800 with the default of `limits.transaction_operations_max`, and 14,000 with the highest value of that
 setting."""
 UNCOUNTED_BYTES_MAX: Final = 2 * FIELDS_MAX
-"""A message up to this size is parsed without counting its fields, because only packed numbers take less than two bytes
-each."""
+"""A message up to this size is parsed without counting its fields. Except for packed numbers, a field takes at least
+two bytes, so such a message has at most `FIELDS_MAX` fields.
+"""
 
 _VARINT: Final = 0
 _FIXED64: Final = 1
@@ -50,8 +51,8 @@ def parse_batch(
 ) -> tuple[Any, list[LazyOperation]]:
     """Parses a `BatchRequest` or `PipelineRequest`, and returns `(request, operations)`.
 
-    The operations of a large request are returned as unparsed bytes, and are missing from `request`. If there are far
-    more than `operations_max`, the list is cut, but stays longer than `operations_max`.
+    The operations of a large request are returned as unparsed bytes, and are missing from `request`. Parsing stops
+    early if there are far more than `operations_max`. The list is then still too long, so the caller can reject it.
 
     Raises: `InvalidRequest` if `data` is malformed; `BatchTooLarge` if it has too many other fields.
     """

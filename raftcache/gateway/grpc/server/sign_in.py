@@ -83,12 +83,13 @@ class SignInGate:
 
 
 class RightsSubscription:
-    """Tells an open stream when its client's rights may have changed, so that it can ask the authorizer again. That
-    includes a token that expires, and this node's copy of the users and roles going unconfirmed for too long.
+    """Tells an open stream when its client's rights may have changed, so that the stream can ask the authorizer again.
+    It also does so when a token expires, or when this node's copy of the users and roles has not been confirmed for too
+    long.
     """
 
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
-        """`on_change` is called until `close`, each time after any password check that is due."""
+        """`on_change` is called for each change until `close`. If a password check is due, the call waits for it."""
         self._checking_password = False
         """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
         self._authorizer = authorizer

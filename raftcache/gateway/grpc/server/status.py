@@ -100,8 +100,8 @@ RETRY_DELAY_MS: dict[str, int] = {
 """The delay that google.rpc.RetryInfo suggests to clients, for each retryable reason."""
 
 MESSAGE_BYTES_MAX = 1024
-"""The size to which an error's message is truncated. It is sent twice, percent-encoded (at worst three times as long)
-and in the details in base64, which makes up to 4.4 KiB.
+"""The size to which an error's message is truncated. The message is sent twice: percent-encoded, which at worst triples
+its size, and in base64 in the details. Together they take up to 4.4 KiB.
 """
 METADATA_ITEMS_MAX = 8
 METADATA_VALUE_BYTES_MAX = 128
@@ -140,7 +140,9 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
 
 
 def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int = -1) -> None:
-    """Writes `error` into the message that replaces one result, as in a batch. A negative `shard` means none."""
+    """Writes `error` into `detail`, which reports the failure of a single operation, for example in a batch. A negative
+    `shard` means that the error names no shard.
+    """
     number: int = status_code(error).value[0]
     detail.code = number
     detail.reason = error.reason

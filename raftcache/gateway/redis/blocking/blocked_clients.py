@@ -220,8 +220,8 @@ class _BlockedCommand(BlockingCommand):
         return attempt
 
     def _finish_or_wait(self) -> bool:
-        """Ends the command if it has timed out or has a `final_reply`, and returns False. Otherwise it counts the
-        client as blocked, and returns True.
+        """Returns whether the client goes on waiting, and if so counts it as blocked. A command that has timed out or
+        has a `final_reply` is ended instead.
         """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
@@ -328,7 +328,7 @@ class BlockedClients:
         self._last_id = 0
         self._feeds: dict[ShardId, WaiterFeed] = {}
         self._backing_off: list[_BlockedCommand] = []
-        """The commands whose attempts have failed, and which will wait for a wake-up after `RETRY_DELAY_SECONDS`."""
+        """The commands whose attempts have failed. After `RETRY_DELAY_SECONDS` they register for wake-ups again."""
         self._timeouts: dict[int, dict[_BlockedCommand, None]] = {}
         """The commands that have a timeout, by the number of the tick in which it expires. A timer cannot be cancelled,
         so a command gets its timer only shortly before the timeout.
@@ -338,7 +338,9 @@ class BlockedClients:
         self._epoch = 0
         """The epoch of the cluster metadata when the waiting commands last looked up their namespaces and shards."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
-        """The shard of each slot when `_epoch` was last set. A split changes the owners before the epoch."""
+        """The shard of each slot when `_epoch` was last set. It is tracked separately, because in a split the owners
+        change earlier than the epoch does.
+        """
         self._ticking = False
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
@@ -409,7 +411,9 @@ class BlockedClients:
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
     def _sleep_all(self, commands: list[_BlockedCommand], *, only_asleep: bool) -> Steps:
-        """Registers each of `commands` that is between attempts for a wake-up. `only_asleep` skips the woken ones."""
+        """Registers `commands` for wake-ups, except those with an attempt in flight. With `only_asleep`, it also skips
+        those that were already woken.
+        """
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
             if blocked.is_waiting and blocked.attempt is None and (is_asleep or not only_asleep):

@@ -23,15 +23,16 @@ from raftcache.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10
-"""The most memory of blocked clients' keys in one update to a leader, which applies the update in one step. That is
-about a thousand short keys.
+"""An update to a leader is full once the keys of its blocked clients take this much memory, which is about a thousand
+short keys. The limit exists because the leader applies an update in one step.
 """
 
 
 class WaiterFeed:
-    """The blocked clients of this node (waiters) that wait for keys of one shard. It sends each change to the shard's
-    leader, in a numbered series of updates. After an error or a change of leader, a new series reports all waiters
-    again.
+    """Tells a shard's leader which of this node's blocked clients (*waiters*) wait for keys of that shard.
+
+    Added and removed waiters are sent in a numbered *series* of updates. After an error or a change of leader, a new
+    series reports all waiters again.
     """
 
     def __init__(self, env: RedisEnv, shard: ShardId) -> None:
@@ -49,11 +50,9 @@ class WaiterFeed:
         self._known: set[int] = set()
         """The ids of the waiters that the current series of updates has added at the leader, and not removed."""
         self._changed: dict[int, int] = {}
-        """The ids of the waiters whose addition or removal is not sent to the leader yet, each with the memory of its
-        keys.
-        """
+        """Maps the id of each waiter whose addition or removal is still unsent to the bytes that its keys take."""
         self._series = 0
-        """The number of the current series of updates, or 0 from its end until the next one begins."""
+        """The number of the current series of updates, or 0 between two series."""
         self._last_series = 0
         self._sequence = 0
         self._in_flight = 0

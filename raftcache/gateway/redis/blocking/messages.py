@@ -42,14 +42,17 @@ class KeyWaiter(Struct, array_like=True):
     revision: int
     """The shard's revision at the client's last attempt. It matters only if `count` is 0."""
     at_once: bool
-    """Whether to wake the client whatever the keys hold, because none of its attempts has reached a leader yet."""
+    """Whether the leader must wake the client at once, whatever the keys hold. It is set if no attempt of the client's
+    command has reached a leader yet.
+    """
     waited_ns: int = 0
-    """How long the client had waited when the update was sent."""
+    """How long the client had waited when its node sent the `WaiterUpdate`."""
 
 
 class WaiterUpdate(Struct, array_like=True):
-    """The changes to the blocked clients (waiters) of one node that wait for keys of one shard. Updates form a series,
-    which the node begins anew after an error or a change of leader.
+    """A node's message that tells a shard's leader which blocked clients (waiters) to add and remove.
+
+    Updates form a series. The node begins a new series after an error or a change of leader.
     """
 
     shard: ShardId

@@ -36,7 +36,11 @@ Redis command reports, such as a commit that is applied after its deadline.
 
 
 class _NodeWaiters:
-    """A leader's record of one node's blocked clients (waiters) in a shard, and of its series of `WaiterUpdate`s."""
+    """A leader's record of one node's blocked clients (waiters) in a shard.
+
+    The node reports its waiters in a numbered series of `WaiterUpdate`s. These are long polls: the leader holds the
+    latest one open, and responds with the ids of the waiters that it wakes.
+    """
 
     def __init__(self, series: int) -> None:
         self.series = series
@@ -45,7 +49,7 @@ class _NodeWaiters:
         self.woken: list[int] = []
         """The ids of the woken waiters of which the node has not been told yet."""
         self.respond: OnResponse[list[int]] | None = None
-        """The callback for the response to the node's latest update, or None if it has got that response."""
+        """The callback that responds to the node's latest update, or None once the response is sent."""
         self.active_ns = 0
         """The monotonic time of the last update or response."""
         self.ended = False
@@ -73,11 +77,13 @@ class _Registration:
         self.count: int = waiter.count
         self.revision: int = waiter.revision
         self.seniority: tuple[int, int] = (since_ns, arrival)
-        """When the client began to wait by this node's clock, and a unique number. The lowest is woken first."""
+        """The sort key in the queues: (start of the wait by this node's clock, unique tie-breaker). The client with the
+        lowest is woken first.
+        """
         self.queues: list[_KeyQueue] = []
         self.is_woken = False
         self.claimed: _KeyQueue | None = None
-        """The queue of the key that has woken this client, and whose elements it is expected to take, or None."""
+        """The queue of the key whose elements are reserved for this client since it was woken, or None."""
 
 
 def _seniority(registration: _Registration) -> tuple[int, int]:
@@ -97,10 +103,10 @@ class _KeyQueue:
 
 
 class _ShardWaiters:
-    """The blocked clients (waiters) of all nodes for keys of one shard, during one term of this node as its leader. A
-    woken waiter has a claim on the elements that it is expected to take, so that they wake nobody else.
+    """The blocked clients (waiters) of all nodes for keys of one shard, during one term of this node as its leader.
 
-    The methods that look at keys raise `Unavailable` once that term has ended.
+    A woken waiter *claims* the elements that it is expected to take. Claimed elements wake no other waiter. The methods
+    that read keys raise `Unavailable` once the term has ended.
     """
 
     def __init__(self, reader: LeaderReader) -> None:
@@ -112,7 +118,7 @@ class _ShardWaiters:
         self._arrivals = 0
 
     def apply(self, node: _NodeWaiters, update: WaiterUpdate, now_ns: int) -> None:
-        """Removes and adds the waiters that `update` lists, and wakes those for which a key has something."""
+        """Removes and adds the waiters that `update` lists, and calls `wake` for the affected keys."""
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in update.removed:
             self.remove(node, waiter_id, affected)
@@ -160,7 +166,9 @@ class _ShardWaiters:
                 del self.queues[queue.namespace, queue.key]
 
     def wake(self, queue: _KeyQueue) -> None:
-        """Marks as woken the waiters for which the key of `queue` has something. `send_wake_ups` tells their nodes."""
+        """Marks the waiters in `queue` as woken if their key has unclaimed elements, or a change that they wait for.
+        `send_wake_ups` tells their nodes.
+        """
         entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
         if entry is None or not entry.root:
             return
@@ -185,7 +193,9 @@ class _ShardWaiters:
             self.wake(self._unswept.pop())
 
     def send_wake_ups(self, now_ns: int) -> None:
-        """Tells each node its woken waiters. A node without an unanswered update is told after its next one."""
+        """Responds to each node's pending update with the ids of its woken waiters. A node with no pending update gets
+        them in response to its next update.
+        """
         for node in self.nodes.values():
             if node.woken:
                 node.answer(now_ns)

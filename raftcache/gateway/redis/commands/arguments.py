@@ -48,7 +48,7 @@ class SetOptions:
     """The parsed options of SET or GETEX, such as `NX`, `GET` and `EX 60`."""
 
     def __init__(self, options: ArgumentReader, flags: tuple[bytes, ...]) -> None:
-        """Reads the options, which are `flags` and those in `TIME_UNITS`.
+        """Parses `options`. It accepts the words in `flags`, and the expiry options in `TIME_UNITS`.
 
         Raises: `CommandError` for an unknown option, or for options that exclude each other.
         """
@@ -118,7 +118,10 @@ def _parse_cursor(argument: bytes) -> int:
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
-    """Returns the option `word`. Raises: `CommandError` if `before`, an earlier choice or b"", is another option."""
+    """Returns `word`, one of several mutually exclusive options. `before` is the option chosen earlier, or empty.
+
+    Raises: `CommandError` if a different option was chosen earlier.
+    """
     if before and before != word:
         raise CommandError(SYNTAX_ERROR)
     return word

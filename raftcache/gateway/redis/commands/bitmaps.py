@@ -33,8 +33,8 @@ OFFSET_MAX: Final = (1 << 32) - 1
 PIECE_BITS: Final = 8 << 16
 """The most bits that BITCOUNT and BITPOS convert to one integer."""
 OPERAND_BYTES_MAX: Final = 16 << 20
-"""The most bytes of operands that one BITOP combines, which takes about 50 ms. The limit is higher if two values of the
-maximum size need more.
+"""The most bytes of operands that one BITOP combines, which takes about 50 ms. If twice `limits.value_bytes_max` is
+more, that is the limit instead.
 """
 
 _BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"
@@ -136,8 +136,8 @@ def _pieces(lo: int, hi: int) -> list[tuple[int, int]]:
 
 
 def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> object:
-    """Runs BITPOS, which returns the offset of the first set or clear bit in a range, or -1. Without the end of a
-    range, the first bit behind the value counts as clear.
+    """Runs BITPOS, which returns the offset of the first set or clear bit in a range, or -1. If no end of the range is
+    given, the first bit after the value counts as clear.
     """
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")

@@ -129,7 +129,9 @@ def _select(client: RedisClient, index: bytes) -> object:
 
 
 def _note_queued_select(client: RedisClient, index: bytes) -> None:
-    """Notes the database of a valid SELECT inside MULTI, so that later commands are checked for rights there."""
+    """Records the database that a valid SELECT inside MULTI names. Later commands are checked against the user's rights
+    in that database.
+    """
     if client.transaction.open:
         with suppress(CommandError):
             client.transaction.selected = namespace_of_database(_database_to_select(client, index))

@@ -46,7 +46,7 @@ _WORD: Final = (1 << 64) - 1
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
 _SLOWDOWN: Final = 64
-"""About how many times as long it takes to hash or decode a byte in Python as to scan it in C."""
+"""Hashing or decoding a byte in Python takes about this many times as long as scanning it in C."""
 
 
 def _hash(element: bytes) -> int:
@@ -157,7 +157,9 @@ def _sigma(share: float) -> float:
 
 
 def _tau(share: float) -> float:
-    """Returns Ertl's tau, the correction for registers at their maximum. `share` is the fraction of the others."""
+    """Returns tau of Ertl's estimator, the correction for registers at their maximum. `share` is the fraction of
+    registers below the maximum.
+    """
     if share in (0, 1):
         return 0.0
     total, before, weight = 1 - share, -1.0, 1.0

@@ -33,8 +33,8 @@ from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX
 CURSOR_END: Final = SLOT_COUNT << HASH_BITS
 """A number above the cursor of every key."""
 SCAN_WINDOW_SLOTS: Final = 256
-"""The most slots that one SCAN covers for a user who may read only some keys. So it examines at most a 64th of the
-other keys, and stops at a position that reveals nothing about them.
+"""The most slots that one SCAN covers for a user who may read only some keys. So the SCAN examines at most a 64th of
+the keys that the user may not read, and its cursor reveals nothing about them.
 """
 EXAMINED_KEYS_MAX: Final = 20_000
 """The most keys that one command examines, in about 50 ms. Long keys and costly patterns count several times."""
@@ -42,7 +42,7 @@ EXAMINED_BYTES_MAX: Final = 64 << 20
 """The most bytes of records that one command reads. Verifying them takes about a millisecond per MiB."""
 
 _COUNTED_KEY_BYTES: Final = 256
-"""A long key counts as one more key against `EXAMINED_KEYS_MAX` for every this many bytes of its length."""
+"""A key counts as `1 + len(key) // _COUNTED_KEY_BYTES` keys against `EXAMINED_KEYS_MAX`."""
 
 
 @dataclass(slots=True)
@@ -114,8 +114,8 @@ class _Listing:
         return True
 
     def add_by_cursor(self) -> Generator[None, None, int]:
-        """Adds the next keys from the cursor on, and returns the cursor behind them, or 0 at the end. For a user who
-        may read only some keys, those are all keys of the next `SCAN_WINDOW_SLOTS` slots.
+        """Adds one page of keys from the SCAN cursor on, and returns the next cursor, or 0 at the end. If the user may
+        read only some keys, the page covers the next `SCAN_WINDOW_SLOTS` slots, regardless of COUNT.
         """
         options, keys = self._options, []
         lo = reached = min(max(1, options.cursor), CURSOR_END)
@@ -220,5 +220,5 @@ def keys_per_page(pattern: GlobPattern) -> int:
 
 
 def key_prefix(pattern: GlobPattern) -> bytes:
-    """Returns the bytes with which every key that matches `pattern` begins, cut to the length of the longest key."""
+    """Returns the literal prefix of `pattern`, such as `user:` for `user:*`, cut to the maximum key length."""
     return pattern.prefix[:KEY_BYTES_CEILING]

@@ -68,7 +68,7 @@ def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, un
 
 
 def _has_condition(key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) -> bool:
-    """Returns whether an EXPIRE has an option such as GT, with which its reply reveals something about the TTL."""
+    """Returns whether an EXPIRE has a condition such as GT. Its reply then reveals something about the key's TTL."""
     return options.left() > 0
 
 

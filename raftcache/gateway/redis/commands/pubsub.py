@@ -19,8 +19,8 @@ from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, encode_push
 
 NAME_BYTES_MAX: Final = 1024
-"""The maximum length of a channel name or pattern, which bounds the time of a match. The channel of a key's keyspace
-events may be longer by the length of the longest key.
+"""The maximum length of a channel name or pattern, which bounds the time of pattern matching. The name of a keyspace
+channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
 """
 
 
@@ -36,8 +36,8 @@ def _check_names(names: list[bytes], *, channels: bool = False) -> None:
 
 
 def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
-    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription is confirmed only once all nodes
-    will count it. One to keyspace events also waits until this node follows the changes of all shards.
+    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. The reply waits until all nodes will count the new
+    subscriber. For keyspace events, it also waits until this node watches the changes of all shards.
     """
     env = client.env
     client.transaction.refuse_if_open()
@@ -146,8 +146,9 @@ def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: 
 def _query_subscribers(
     client: RedisClient, kind: bytes, glob: bytes, names: list[bytes], reply: Callable[[dict[bytes, int]], object]
 ) -> object:
-    """Runs a `SubscriberQuery` on all nodes, and replies with what `reply` builds from the counts by name. In cluster
-    mode it asks only this node, because cluster clients add the nodes up.
+    """Counts subscribers on all nodes. The deferred reply is `reply({name: count})`.
+
+    In cluster mode it asks only this node, because cluster clients add up the nodes' counts themselves.
     """
     env, permissions = client.env, client.access.permissions
     visible = permissions.subscribable.prefixes + permissions.publishable.prefixes
@@ -172,7 +173,7 @@ def _query_subscribers(
 
 
 def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[bytes, int]], object]) -> Steps:
-    """Adds up the nodes' subscriber counts by name, and returns what `reply` builds from the totals."""
+    """Adds up the nodes' subscriber counts, and returns `reply({name: total})`."""
     totals: dict[bytes, int] = {}
     for response in responses:
         if response is None:

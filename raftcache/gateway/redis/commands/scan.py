@@ -92,7 +92,7 @@ def readable_keys(client: RedisClient) -> PrefixSet:
 
 
 def _readable_parts(client: RedisClient, prefix: bytes) -> list[tuple[ShardId, KeyRange]]:
-    """Returns the key ranges under `prefix` that the client may read, paired with each shard that it must scan."""
+    """Returns `(shard, key range)` for each shard to scan and each range under `prefix` that the client may read."""
     ranges = readable_keys(client).intersect(prefix, prefix_end(prefix))
     return [(shard, each) for shard in shards_served(client, _namespace(client)) for each in ranges]
 
@@ -105,8 +105,8 @@ def _read_in_key_order(
     *,
     count_only: bool = False,
 ) -> Rounds[bool]:
-    """Passes the keys of each of `parts` to `on_page` in key order, at most `page_keys` at a time, until that returns
-    False. Returns whether it has read all pages.
+    """Scans each key range of `parts` in key order, and passes pages of at most `page_keys` keys to `on_page`. Stops
+    early and returns False if `on_page` returns False; otherwise returns True.
     """
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:
@@ -134,7 +134,9 @@ def count_readable_keys(client: RedisClient) -> FanoutRounds:
 
 
 def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if an argument of SCAN or KEYS is too long for a pattern. Valid options are shorter."""
+    """Raises `InvalidRequest` if an argument of SCAN or KEYS exceeds the length limit of a pattern. The check suits
+    every argument, because all valid options are below that limit.
+    """
     check_pattern(argument)
 
 
@@ -211,9 +213,11 @@ def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRo
 
 
 def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
-    """Runs one SCAN for a user who may read only some keys. It reads from the cursor on until it has passed COUNT
-    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that `options` select. The new cursor
-    is just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
+    """Runs one SCAN for a user who may read only some keys.
+
+    It starts at the cursor, and stops after COUNT readable keys or `SCAN_WINDOW_SLOTS` slots. The reply has the
+    readable keys that match `options`. The new cursor is just after a readable key or at the start of a slot, so it
+    reveals nothing of other keys.
     """
     pattern, count = options.pattern, min(options.count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, options), _FoundKeys(client)
@@ -285,8 +289,8 @@ def _random_key(client: RedisClient) -> object:
 
 
 def _random_readable_key_rounds(client: RedisClient) -> FanoutRounds:
-    """Returns a key that the client's user may read, or None if there is none. It is drawn from the first page of a
-    random shard and prefix, so that the other keys have no influence on it.
+    """Returns a random key that the client's user may read, or None if there is none. The key comes from the first page
+    of a random shard and readable prefix, so keys that the user may not read never influence the choice.
     """
     random, parts = Random(client.env.gateway.clock.monotonic_ns()), _readable_parts(client, b"")
     keys: list[bytes] = []

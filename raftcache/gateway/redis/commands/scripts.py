@@ -76,7 +76,7 @@ from raftcache.statemachine.model.results import ValueType
 RIGHTS_CACHED_MAX: Final = 256
 """The most decoded `KeyRights` that a leader caches. Beyond that, all are forgotten."""
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
-"""Encoded `KeyRights` that are longer are decoded for each script, and not cached."""
+"""The maximum encoded size of `KeyRights` that are cached. Larger rights are decoded again for each script."""
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
@@ -366,8 +366,9 @@ class ScriptCommands:
     def _start_group(
         self, group: ScriptGroup, lookahead: Lookahead, scripts: list[list[bytes]], done: Callable[[object], None]
     ) -> None:
-        """Starts the speculative runs of `group`, whose commands are `scripts`. When they have ended, it leaves their
-        transcripts in `lookahead`, and tells `done` that the first script is yet to run.
+        """Starts the speculative runs of `group`. `scripts` holds the arguments of each of its commands. When the runs
+        have ended, their transcripts are stored in `lookahead`. `done` then gets `NOT_RUN`, because the first script
+        has yet to take effect.
         """
 
         def on_transcripts(transcripts: list[Transcript]) -> None:
@@ -405,11 +406,11 @@ class ScriptCommands:
     def _evalsha_to_eval(
         self, client: RedisClient, sha: bytes, key_count: bytes, inputs: list[bytes], may_write: bool
     ) -> list[bytes]:
-        """Returns the arguments of the EVAL that an EVALSHA stands for, with the source from the cache.
+        """Returns the arguments of the EVAL that an EVALSHA stands for, with the source from the cache. Inside MULTI,
+        the arguments for an uncached script are returned unchanged, so that EXEC reports the error.
 
-        Raises: `CommandError` (NOSCRIPT) if the script is not cached. Inside MULTI it returns the arguments unchanged
-        instead, so that EXEC reports the error. `PermissionDenied` takes the place of NOSCRIPT if the user could not
-        run it anyway.
+        Raises: `CommandError` (NOSCRIPT) for an uncached script outside MULTI, or `PermissionDenied` if the user could
+        not run that script anyway.
         """
         name = keyword(sha).lower()
         source = self._cache.get(_user_of(client), name)

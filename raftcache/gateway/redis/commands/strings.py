@@ -60,7 +60,7 @@ def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> o
 
 
 def _set_reads(key: bytes, value: bytes, options: ArgumentReader) -> bool:
-    """Returns whether a SET has the option GET, NX or XX, with which its reply reveals something about the key."""
+    """Returns whether a SET also reads its key: with GET, NX or XX, the reply reveals something about the key."""
     while options.left():
         if keyword(options.take()) in _READING_OPTIONS:
             return True
@@ -108,7 +108,7 @@ def _mget(view: SlotView, keys: list[bytes]) -> object:
 
 
 def _join_values(replies: list[bytes]) -> bytes:
-    """Merges the encoded replies of an MGET for each single key into the reply of one MGET for all."""
+    """Merges the encoded replies of several single-key MGETs into one MGET reply."""
     return array([reply[len(b"*1\r\n") :] for reply in replies])
 
 
@@ -138,7 +138,7 @@ def _incr(view: SlotView, key: bytes, delta: int) -> object:
 
 
 def _parse_decrement(argument: bytes) -> int:
-    """Returns the amount that a DECRBY adds. Raises: `CommandError`."""
+    """Parses the argument of DECRBY, and returns it negated. Raises: `CommandError`."""
     decrement = parse_integer(argument)
     if decrement == INTEGER_MIN:
         raise CommandError("ERR decrement would overflow")
@@ -187,7 +187,9 @@ def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
 
 
 def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
-    """Returns the check that each key of the command `name` has a value, and that no value exceeds the limit."""
+    """Returns a function that validates the key-value pairs of the command `name`: each key must have a value, and no
+    value may exceed the limit.
+    """
 
     def check(limits: LimitsSection, pairs: list[bytes]) -> None:
         if len(pairs) % 2:

@@ -78,7 +78,7 @@ class _RunningExec:
         self._watched = transaction.watched
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
         """Whether this transaction's KEYS, SCAN and DBSIZE run at the leader of a pinned database, atomically with its
-        commands on keys. If it has no such commands, they run as outside MULTI, where they can handle more keys.
+        commands on keys. If not, these three run as they do outside MULTI, and can handle more keys.
         """
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes

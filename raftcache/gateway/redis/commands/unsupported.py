@@ -16,5 +16,5 @@ xclaim xgroup xpending xreadgroup
 _NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof"
 
 NEWER_THAN_7_0: Final[frozenset[str]] = frozenset(_NEWER_NAMES.split())
-"""The missing commands that Redis 7.2 and 7.4 have added."""
+"""The unsupported commands that are new in Redis 7.2 and 7.4."""
 UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split()) | NEWER_THAN_7_0

@@ -21,8 +21,10 @@ from raftcache.shard.request import Request
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
 """The time between two checks for requests whose leader has changed or is silent: one Raft tick."""
 SILENCE_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
-"""How long a leader may respond to nothing before the attempts to it are abandoned: about an election timeout. It is
-counted in checks, so a pause of this node itself does not count as silence.
+"""The attempts to a leader are abandoned when it has sent no response for this long, which is about an election
+timeout.
+
+The time is measured by counting periodic checks, so a pause of this node itself does not count as silence.
 """
 
 
@@ -36,11 +38,11 @@ class Attempt:
         """The sender that reads the node's reply to `request`, if the owner is a slot request."""
         self.shard = shard
         self.leader = leader
-        """The node that led the shard when the attempt left; None while no leader is known."""
+        """The shard's leader at the time when the attempt was sent, or None while no leader is known."""
         self.silence_timeout_ns = silence_ns
-        """How long the leader may respond to nothing before this attempt is abandoned."""
+        """The attempt is abandoned when `silent_ns` reaches this value."""
         self.silent_ns = 0
-        """How long the leader has responded to nothing."""
+        """How long this attempt has waited since the leader last responded to any request."""
         self.request: Request | None = None
         """The request that was submitted to this node, or None for a `LeaderCall`, which is an RPC."""
 
@@ -49,8 +51,8 @@ class AttemptTracker:
     """Tracks this node's requests in flight (attempts), and abandons those whose leader has changed or is silent."""
 
     def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
-        """`on_call_lost` gets each abandoned `LeaderCall`. An abandoned operation has its deadline expired instead, so
-        that the node fails it.
+        """`on_call_lost` gets each abandoned `LeaderCall`. Operations need no callback: the tracker makes their
+        deadline expire, and the node then fails them.
         """
         self._env = env
         self._on_call_lost = on_call_lost
@@ -66,8 +68,8 @@ class AttemptTracker:
         self._leaders.clear()
 
     def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Starts tracking an attempt of a request that was first sent `waited_ns` ago. Its leader may be silent for
-        half of that time, and at least for `SILENCE_TIMEOUT_NS`.
+        """Starts tracking an attempt of a request that was first sent `waited_ns` ago. The attempt's silence timeout is
+        half of `waited_ns`, but at least `SILENCE_TIMEOUT_NS`.
         """
         attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
         self._in_flight[attempt] = None

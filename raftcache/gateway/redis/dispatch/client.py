@@ -121,7 +121,9 @@ class RedisClient(ClientState):
         self.pinned = False
         """Whether the database of the last command on keys was pinned."""
         self._given_up_ns = 0
-        """The monotonic time until which commands do not wait for a database that this node does not know."""
+        """Until this monotonic time, a command fails at once instead of waiting for a database that this node does not
+        know.
+        """
         self._running_count = 0
         """The number of started commands that have no reply yet."""
         self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_requests_max // 2
@@ -259,8 +261,8 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _update_database_kind(self) -> bool:
-        """Updates `pinned`, and returns whether the next command on keys may start. It must wait if this node does not
-        know the database yet, or if commands for the other kind of database are still running.
+        """Updates `pinned`, and returns whether the next command on keys may start. The command must wait if this node
+        does not know its database yet. If `pinned` would change, it must also wait for the earlier commands to finish.
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace

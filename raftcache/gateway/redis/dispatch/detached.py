@@ -10,11 +10,11 @@ from raftcache.gateway.redis.protocol.replies import CommandError
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
-    """Runs commands on keys in the namespace of the new `client`, atomically within each slot, and returns their
-    encoded replies. A cancellation takes effect only after they have finished.
+    """Runs Redis key commands as the newly created `client`, in its namespace, and returns their encoded replies. The
+    commands of each slot run atomically. A cancellation takes effect only after all commands have finished.
 
     Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
-    slot, it also raises the error with which that slot's commands have failed together.
+    slot and the commands fail as a whole, it raises that error too.
     """
     check_name(client.namespace)
     pinned = bool(client.services.databases.is_pinned(client.namespace))

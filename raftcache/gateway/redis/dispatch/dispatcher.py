@@ -219,7 +219,7 @@ class Dispatcher(SenderContext):
         self._send_group(group)
 
     def _send_group(self, group: GroupedPuts | None) -> None:
-        """Sends a group of puts, if there is one. A single put is cheaper by itself."""
+        """Sends `group`, unless it is None. A group of one is sent as a plain put, which is cheaper."""
         if group is not None:
             first = group.requests[0]
             self._send_attempt(first, group if len(group.requests) > 1 else first.sender)
@@ -387,7 +387,7 @@ class Dispatcher(SenderContext):
 
 
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
-    """Addresses a request to the namespace with this number, which now stores its database.
+    """Addresses a request to `namespace`, the number of the namespace that now stores the request's Redis database.
 
     Raises: `DatabaseKindChanged` if the database has changed between pinned and sharded, because the request might no
     longer be atomic. A single command on one slot is exempt.

@@ -64,10 +64,12 @@ def covers_own_slots_only(client: RedisClient) -> bool:
 
 
 def require_known_slots(client: RedisClient) -> None:
-    """Refuses a cluster client that would miss a slot, or count one twice, if it asked all masters that it knows.
+    """Refuses a cluster client whose slot map may be out of date. By asking each master in that map, the client could
+    miss a slot or count one twice.
 
-    Raises: `Unavailable` while slots are moving; `CommandError`, once, if this node's slots have changed since the client
-    can have read them. That is CLUSTERDOWN, after which clients read the slots again. MOVED would only redirect them.
+    Raises: `Unavailable` while slots are moving; `CommandError` (CLUSTERDOWN), once, if the client's map may predate
+    the last change of this node's slots. CLUSTERDOWN makes clients reload the map, whereas MOVED would only redirect
+    them.
     """
     if not covers_own_slots_only(client):
         return
@@ -80,10 +82,11 @@ def require_known_slots(client: RedisClient) -> None:
 
 
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
-    """Returns the shards of `namespace` that a command such as KEYS covers: for a standalone client, all of them.
+    """Returns the shards of `namespace` that a command such as KEYS covers on this node.
 
-    In cluster mode it is those of which this node is the master, because cluster clients ask every master and add up.
-    Of a pinned database they know only one master, so any node covers it, even a former master.
+    A standalone client gets all shards. A cluster client gets only the shards whose master is this node, because it
+    asks every master and combines the replies. A pinned database is the exception: the client asks only one master, so
+    any node covers the whole database, even a former master.
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """

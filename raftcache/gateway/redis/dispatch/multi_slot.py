@@ -24,10 +24,13 @@ SLOT_OVERHEAD_BYTES: Final = 512
 PIECE_OVERHEAD_BYTES: Final = 128
 """The memory that is counted for each command of a multi-slot request, or for each key of a divided command."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
-"""The most bytes of replies that are joined in one step. More are joined within the time budget of the `Pacer`."""
+"""Replies that total at most this many bytes are merged in one step. Larger ones are merged step by step, within the
+time budget of the `Pacer`.
+"""
 DELETED_IN_ONE_STEP_MAX: Final = 16
-"""A request that only deletes more keys than this from a pinned database is sent as a `DeleteKeys`, which is not limited
-by the number of keys or the size of their values. Fewer keys always fit into a transaction.
+"""The number of deletes that always fit into one transaction. A request to a pinned database that has more deletes, and
+no other command, is sent as a `DeleteKeys`. That operation has no limit on the number of keys or the size of their
+values.
 """
 
 
@@ -92,8 +95,8 @@ class MultiSlotRequest:
     def start(self, watch_versions: list[bytes] | None = None, *, is_alone: bool = False) -> Steps:
         """Groups the commands by slot, and sends each group to its leader.
 
-        `watch_versions` is as in `LeaderCall`, and requires that all commands use one slot. `is_alone` says that it is
-        one command outside a transaction.
+        `watch_versions` is as in `LeaderCall`, and requires that all commands use one slot. `is_alone` says that the
+        request is a single command outside a transaction.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -146,7 +149,9 @@ class MultiSlotRequest:
         self._pieces.append(b"")
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
-        """Stores one slot's replies. Those for a disconnected client are dropped, because no limit counts them."""
+        """Stores one slot's replies. They are dropped if the client has disconnected, because no memory limit would
+        cover them.
+        """
         if not self._client.connection.lost:
             size = 0
             for position, reply in zip(part.positions, replies, strict=False):
@@ -156,7 +161,9 @@ class MultiSlotRequest:
         self._count_part()
 
     def on_part_failed(self, part: _SlotPart, error: RaftCacheError) -> None:
-        """Stores `error` as the reply of each command of one slot. They share it, so its memory is counted once."""
+        """Stores `error` as the reply of each command of one slot. The commands share one encoded reply, so its memory
+        is counted once.
+        """
         if self._is_divisible and isinstance(error, DatabaseKindChanged) and len(part.commands) <= IN_FLIGHT_MAX:
             self._repeat_by_key(part)
             return
@@ -208,7 +215,9 @@ class MultiSlotRequest:
 
 
 def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list[bytes]) -> bytes:
-    """Merges the replies for a command's keys. A write that succeeded only for some keys gets UNCERTAIN."""
+    """Merges `pieces`, the replies for each key of a command, into one reply. `errors` has the pieces that are errors.
+    A write that succeeded only for some keys gets the error UNCERTAIN.
+    """
     if command.multi_slot is None:
         return pieces[0]
     if not errors:

@@ -143,8 +143,8 @@ class _PutManySender(Sender):
         raise NotImplementedError
 
     def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
-        """Handles the error of all puts. None means that their results differ: each must then be sent again under its
-        own sequence number, so that the session returns its result.
+        """Handles a failed `PutMany`. `error` applies to all puts, or is None if their results differ. In that case
+        each put must be resent under its own sequence number, so that the session returns that put's result.
         """
         raise NotImplementedError
 
@@ -217,8 +217,8 @@ class MergedPuts(_PutManySender):
 
 
 class MergedReads(Sender):
-    """Sends one client's consecutive reads, the `parts`, all at once on the fast path, so that a follower can serve
-    them. If one fails, or their revisions show that they were served out of order, they are repeated as a leader call.
+    """Sends one client's consecutive reads, the `parts`, concurrently on the fast path, so that a follower can serve
+    them. All are repeated as a leader call if a read fails, or if the revisions show that they ran out of order.
     """
 
     def __init__(self, parts: list[SlotRequest]) -> None:
@@ -298,7 +298,7 @@ class BulkDelete(Sender):
 
 
 class LeaderCallSender(Sender):
-    """Sends the commands themselves to the leader, which runs them. `watch_versions` is as in `LeaderCall`."""
+    """Sends a request's commands as a leader call. `watch_versions` are the version tags that WATCH has noted."""
 
     def __init__(self, watch_versions: list[bytes]) -> None:
         self._watch_versions = watch_versions
@@ -378,7 +378,7 @@ def error_in(reply: Reply) -> RaftCacheError:
 
 
 def _fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
-    """Returns the request's command as an operation in `namespace`, or None if it has none. Raises: `CommandError`."""
+    """Returns the fast-path operation for `request` in `namespace`, or None if it has none. Raises: `CommandError`."""
     fast_path = request.fast_path
     operation = None if fast_path is None else fast_path.operation(request.commands[0])
     if operation is not None:
@@ -408,7 +408,9 @@ def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) 
 
 
 def _fast_path_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
-    """Returns the encoded reply for the result of a fast path, and tells the statistics and CLIENT TRACKING."""
+    """Returns the encoded reply for a fast path's `result`. It also counts the keyspace hit or miss, and reports the
+    TTL of a key that was read to CLIENT TRACKING.
+    """
     fast_path, operation = request.fast_path, request.operation
     assert fast_path is not None, "the command has no fast path"
     assert operation is not None, "the request is not prepared"

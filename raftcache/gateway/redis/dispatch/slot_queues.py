@@ -56,7 +56,9 @@ class _MergedRequest(SlotRequest):
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Passes `error` to each merged request or, after a refusal without effect, requeues them to run one by one."""
+        """Passes `error` to each merged request. If the error is a refusal that had no effect, the requests are instead
+        requeued to run one by one.
+        """
         if error.definite and not isinstance(error, DeadlineExpired):
             self.owner.requeue_unmerged(self._parts)
             return
@@ -70,7 +72,7 @@ class SlotQueues(RequestOwner):
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._busy: set[Slot] = set()
-        """The slots that have a current request. It is in flight or, beyond `IN_FLIGHT_MAX` slots, in `_overflow`."""
+        """The slots that have a *current* request: one that is in flight, or waits in `_overflow`."""
         self._waiting: dict[Slot, deque[SlotRequest]] = {}
         """The requests that wait behind the current request of their slot, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
@@ -144,7 +146,9 @@ class SlotQueues(RequestOwner):
 
 
 def _merged_bytes(request: SlotRequest) -> int:
-    """Returns the memory of a request's commands, or more than `MERGED_BYTES_MAX` if they are too many to be merged."""
+    """Returns the bytes of memory that a request's commands take. If it has too many commands to be merged, the result
+    exceeds `MERGED_BYTES_MAX`.
+    """
     commands = request.commands
     if len(commands) == 1:
         return command_memory(commands[0])

@@ -121,7 +121,7 @@ class SlotRequest:
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
         self.shard = ShardId(-1)
-        """The shard that owned `routed_slot` when the request was last routed. `session` is with this shard."""
+        """The shard that owned `routed_slot` when the request was last routed. `session` belongs to this shard."""
         self.operation: KeyOperation | None = None
         """The operation that was built from `fast_path` when the request was last routed, or None."""
         self.size = 0
@@ -136,8 +136,8 @@ class SlotRequest:
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
 
     def continue_in_doubt_as(self, parts: list["SlotRequest"]) -> None:
-        """Replaces this write in flight by its `parts`, which take one of its sequence numbers each. They are in doubt,
-        and are sent again one by one, before any later request for the slot.
+        """Splits this write in flight into `parts`. Each part takes over one of the write's sequence numbers, and is
+        marked as in doubt. The parts are sent again one by one, before any later request for the slot.
         """
         session = self.session
         assert session is not None, "a write in flight has no session"
@@ -151,7 +151,7 @@ class SlotRequest:
         self.owner.on_finished(self.slot)
 
     def is_merged(self) -> bool:
-        """Returns whether the request consists of others, which run one by one if it is refused."""
+        """Returns whether the request was merged from several requests. If it is refused, they run one by one."""
         return False
 
     def is_blocking(self) -> bool:
@@ -180,8 +180,9 @@ class Sender:
     """One way of sending a `SlotRequest` to its shard, such as a fast path or a leader call. See the module `senders`."""
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        """Translates the commands for `request.namespace`, and sets `size` and `small_reply` of a write. Returns False
-        if this sender cannot express them. It is called before each attempt, except for a write in doubt.
+        """Translates the commands for `request.namespace`, and for a write sets `request.size` and
+        `request.small_reply`. Returns False if this sender cannot express the commands. It is called before each
+        attempt, except to retry a write whose outcome is unknown.
 
         Raises: `CommandError` or `RaftCacheError` if a command is invalid or too large.
         """
@@ -192,7 +193,7 @@ class Sender:
         return 1
 
     def groupable_put(self, request: SlotRequest) -> Put | None:
-        """Returns the request's put if it may travel with those of other requests, and otherwise None."""
+        """Returns the request's put if it may be batched with the puts of other requests, and otherwise None."""
         return None
 
     def send(
@@ -210,8 +211,8 @@ class Sender:
         return isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound))
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
-        """Handles an `error` that had no effect, and may switch `request` to another sender. Returns True if the new
-        sender avoids the error, so that the request must be sent again at once.
+        """Handles an attempt that failed with `error` and had no effect. It may switch `request` to another sender.
+        Returns True if the new sender avoids the error, so that the request must be sent again at once.
         """
         return False
 
@@ -233,8 +234,8 @@ class SenderContext:
         raise NotImplementedError
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
-        """Queues `request`, an operation for `slot_request`, for the node, and sets its token so that the reply goes to
-        `sender`.
+        """Queues `request` for submission to the node, and sets its token so that the reply goes to `sender`. `request`
+        carries the operation of `slot_request`.
         """
         raise NotImplementedError
 

@@ -20,10 +20,10 @@ from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRe
 from raftcache.ids import ShardId
 
 SMALL_REPLY_BYTES_MAX: Final = 64
-"""The most bytes of a value in a write's reply that still counts as small. Any integer fits."""
+"""A write's reply counts as small if its value can never exceed this many bytes. Any integer fits."""
 IN_FLIGHT_BYTES_MAX: Final = 4 << 20
-"""No further write leaves a queue that has this many bytes in flight, which is enough for several full log entries. The
-other writes wait in the queue, where they can still be refused without effect.
+"""A queue stops sending writes while it has this many bytes in flight, enough for several full log entries. Further
+writes wait in the queue, where they can still be refused without having taken effect.
 """
 
 
@@ -63,7 +63,7 @@ class WriteQueue:
         return request
 
     def record_reply_size(self, size: int) -> None:
-        """Updates the expected bytes of a reply, which rise at once and decay over about 100 small replies."""
+        """Updates the expected reply size. A larger `size` raises it at once; it decays over about 100 small replies."""
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 

@@ -63,8 +63,8 @@ class CallBatch:
         self.writes = first.stamp is not None
         """Whether the Redis commands in this batch may write."""
         self.holds_slot = holds_slot
-        """Whether this is the batch for which the other calls of its slot wait. It is False for the first run of a
-        read-only call, which runs concurrently with that batch.
+        """Whether the other calls of the slot wait for this batch. It is False for the first run of a read-only call,
+        which runs concurrently with the slot's other batches.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
@@ -86,12 +86,12 @@ class CallBatch:
         self.is_committing = False
         """Whether the batch's last operation is a write."""
         self.is_refusing = False
-        """Whether the batch's last operation commits the refusal of its only call."""
+        """Whether the batch's last operation is a `refusal_commit`, which stores only an error response."""
         self._held_bytes = 0
         self._changed_pages = 0
         self._ends_ns = 0
         self._preparation: Iterator[None] | None = None
-        """The steps that encode the changed pages of the finished calls, once they have begun."""
+        """The generator that encodes the finished calls' changed pages, or None until `prepare_commit` starts it."""
 
     def take_calls(self) -> None:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""
@@ -151,9 +151,9 @@ class CallBatch:
         """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they
         are valid already.
 
-        That is a commit if the calls have changed something, are a retry, or delay other writes with a `Latch`.
-        Otherwise it is a linearizable read which checks that their keys are unchanged. That read is needless if they
-        have read no key, or one state that is known to be fresh.
+        The operation is a commit if the calls have changed something, are a retry, or delay other writes with a
+        `Latch`. Otherwise it is a linearizable read which checks that their keys are unchanged. No check is needed if
+        the calls have read no key, or have read all keys from a single state that is known to be fresh.
         """
         changes = view.changes()
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry

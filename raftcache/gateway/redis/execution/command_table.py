@@ -82,8 +82,8 @@ class RequiredRight(Enum):
     OPERATE = "operate"
     """The user must have the privilege `operate`."""
     SETTINGS = "settings"
-    """The arguments name settings. The user must have the right `admin` on the selected database for its own settings,
-    and the privilege `operate` for the others.
+    """The arguments name settings. The selected database's settings need the right `admin` on that database. All other
+    settings need the privilege `operate`.
     """
     ADMIN = "admin"
     """The user must be an administrator. This is the default for a command without keys."""
@@ -117,10 +117,8 @@ class MultiSlotRule:
 
 @dataclass(slots=True)
 class DeferredReply:
-    """What a Redis command returns when its reply is not ready yet.
-
-    The caller passes a callback to `start`, which calls it once with the reply. Later commands of the connection or
-    transaction wait until then.
+    """A Redis command's return value when its reply is not ready yet. `start(callback)` calls the callback once with
+    the reply. Later commands of the connection or transaction wait until then.
     """
 
     start: Callable[[Callable[[object], None]], None]
@@ -128,9 +126,9 @@ class DeferredReply:
 
 @dataclass(slots=True)
 class SteppedReply:
-    """What `CommandTable.run` returns if the work may take long. The caller runs the generator `steps`, which
-    yields at least every 100 microseconds, and returns the reply or raises its `CommandError`. No other command of the
-    batch runs meanwhile.
+    """The return value of `CommandTable.run` for a command that may take long. The caller must run the generator
+    `steps`, which yields at least every 100 microseconds. The generator returns the reply or raises `CommandError`. No
+    other command of the batch runs meanwhile.
     """
 
     steps: Steps
@@ -138,8 +136,8 @@ class SteppedReply:
 
 @dataclass(slots=True)
 class Wait:
-    """The timeout and the wake-up condition of one blocking Redis command. While its reply is nil, the command is
-    repeated whenever one of its keys holds a collection of `value_type` with something for it. In a transaction or a
+    """The timeout and the wake-up condition of one blocking Redis command. A command that replies nil is retried
+    whenever one of its keys holds a collection of `value_type` with elements for the command. In a transaction or a
     script it runs only once.
     """
 
@@ -147,8 +145,8 @@ class Wait:
     timeout_ms: int
     """The time after which the client gets a nil array, or 0 if it waits for ever."""
     count: int = 1
-    """The most elements that the command removes. With 0 it is repeated after every write to one of its keys, and must
-    call `SlotView.wait_for_writes` when it finds nothing.
+    """The most elements that the command removes. If this is 0, the command is retried after every write to one of its
+    keys, and must call `SlotView.wait_for_writes` when it finds nothing.
     """
     first_key_only: bool = False
     """Whether the command waits only for its first key, because the others are destinations."""
@@ -157,8 +155,8 @@ class Wait:
 class RedisCommand(Generic[AnyClient]):
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
-    Name, arity, flags and key positions are as COMMAND INFO shows them. Every function gets the parameters that
-    `syntax` declares, and is called through `parser`.
+    Name, arity, flags and key positions are as COMMAND INFO shows them. The command's callbacks, such as `run` and
+    `serve`, are called through `parser`, and get the parameters that `syntax` declares.
     """
 
     def __init__(
@@ -203,8 +201,8 @@ class RedisCommand(Generic[AnyClient]):
         """Whether the positions of the keys depend on the arguments, as in EVAL and XREAD."""
         self.needs: RequiredRight = needs or (RequiredRight.KEYS if declares_keys else RequiredRight.ADMIN)
         self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
-        """What the command does to each of its keys in order, as the bits `READ` and `WRITE`. The last entry holds for
-        all further keys. It is given as `access`, such as `"r rw"`. By default a command that writes also reads.
+        """The `READ` and `WRITE` bits for each of the command's keys, in order. The last entry applies to all further
+        keys. They come from the parameter `access`, such as `"r rw"`. By default a command that writes also reads.
         """
         self._reads_if: Callable[..., bool] | None = reads_if
         self._reads_any_key_if: Callable[..., bool] | None = reads_any_key_if
@@ -243,8 +241,8 @@ class RedisCommand(Generic[AnyClient]):
         self.paced = paced or multi_slot is not None
         """Whether the command handles a few arguments at a time, so that it may exceed `STEP_ARGUMENTS_MAX`."""
         self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
-        """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have
-        more than others, because it has few keys and runs in steps.
+        """The argument limit, which applies unless the command is `paced`. A `bulk` command, such as SADD, has a higher
+        limit, because it has few keys and runs in steps.
         """
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
@@ -263,7 +261,7 @@ class RedisCommand(Generic[AnyClient]):
         return self._holds(self._reads_any_key_if, arguments)
 
     def _holds(self, condition: Callable[..., bool] | None, arguments: list[bytes]) -> bool:
-        """Returns whether `condition` is given and true for `arguments`. To be safe, invalid arguments meet it."""
+        """Returns whether `condition` is set and true for `arguments`. To be safe, invalid arguments count as true."""
         try:
             return condition is not None and self.parser.call(condition, arguments)
         except CommandError:
@@ -334,9 +332,9 @@ class CommandTable:
         return command
 
     def run(self, view: SlotView, arguments: list[bytes]) -> object:
-        """Runs a command on `view`, and returns its reply. An error that Redis would give too is returned, not raised.
+        """Runs a command on `view`, and returns its reply. Ordinary Redis errors are returned, not raised.
 
-        Raises: `RaftCacheError` for a refusal that Redis does not have, after which the view must not be committed.
+        Raises: `RaftCacheError` for a refusal that is specific to raftcache. The view must then not be committed.
         """
         try:
             command = self.find(arguments)
@@ -356,8 +354,8 @@ class CommandTable:
 
 
 def _unknown_command(arguments: list[bytes]) -> CommandError:
-    """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments.
-    It stops at an option AUTH, as MIGRATE has one, because a password follows.
+    """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments. The quote
+    ends before an AUTH option, such as MIGRATE's, so that it does not reveal the password.
     """
     shown = b""
     for argument in arguments[1:]:

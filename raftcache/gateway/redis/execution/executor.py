@@ -65,23 +65,24 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
-"""How often other writes may change the keys that a batch of leader calls has read before the batch fails, so that the
-next calls of the slot can run.
+"""A batch of leader calls fails after this many conflicts, so that the slot's next calls can run. In a conflict,
+another write changes a key that the batch has read.
 """
 TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
 LATCH_NS: Final[int] = 1250 * NS_PER_MS
-"""The longest time for which a batch that runs again after a conflict delays other writes to its keys. It is enough for
-a log entry, a full batch and the default `redis.script_cpu_ms`.
+"""The maximum duration of a latch, which delays other writes to a batch's keys while the batch reruns after a conflict.
+It covers the time for one log entry, a full batch and the default `redis.script_cpu_ms`.
 """
 
 
 class LeaderExecutor:
-    """Runs the leader calls for the shards that this node leads. A batch is the calls of one slot that commit together.
-    It has a conflict if another write changes a key that it has read. It then runs again with a latch, which delays
-    such writes.
+    """Runs the leader calls for the shards that this node leads.
+
+    A *batch* is a group of calls of one slot that commit together. A *conflict* occurs if another write changes a key
+    that the batch has read. The batch then runs again with a *latch*, which delays such writes.
     """
 
     def __init__(
@@ -193,7 +194,8 @@ class LeaderExecutor:
             self._fail(batch, RaftCacheError(BUG))
 
     def _run_batch(self, batch: CallBatch) -> None:
-        """Runs the calls of a batch until one must wait, and after the last one requests their commit or responds.
+        """Runs the calls of a batch until one must wait. After the last call, it requests the batch's commit, or sends
+        the responses if no commit is needed.
 
         Raises: `RaftCacheError` if this node does not lead the shard, or the commit exceeds a limit.
         """
@@ -365,11 +367,12 @@ class LeaderExecutor:
             self.on_written(batch.shard, batch.namespace, batch.view.written)
 
     def _fail(self, batch: CallBatch, error: RaftCacheError) -> None:
-        """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions.
+        """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions:
 
-        If several calls were refused and only some may be the cause, they run again one by one. If a retried call is
-        invalid, its database was flushed or a split has closed its shard, its refusal goes through the Raft log: an
-        earlier attempt may have committed, and the session then returns that attempt's result instead.
+        - If several calls were refused and only some may be the cause, they run again one by one.
+        - A retried call is refused through the Raft log if the cause is an invalid request, a flushed database or a
+          split shard. An earlier attempt may have committed, and the session then returns that attempt's result
+          instead.
         """
         batch.discard_run()
         calls = batch.calls()

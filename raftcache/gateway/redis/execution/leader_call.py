@@ -59,8 +59,9 @@ class LeaderResult:
     forbidden: str = ""
     """The missing right, in words, if a script's command was refused. The client's node adds it to the audit log."""
     wait_hint: list[bytes] | None = None
-    """What the client's node needs to repeat a blocking read such as XREAD that has found nothing: the shard's revision
-    in decimal, followed by replacements for the command's last arguments. It is None for other commands.
+    """Tells the client's node how to repeat a blocking read, such as XREAD, that has found nothing. The first item is
+    the shard's revision in decimal. The others replace the command's last arguments, such as XREAD's `$` by an id. It
+    is empty or None for other commands.
     """
     ttl_ms: U32 = 0
     """The shortest TTL of the keys that the commands have read, or 0 if none has one. It is capped at 49 days."""

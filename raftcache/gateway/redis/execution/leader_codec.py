@@ -16,9 +16,10 @@ LEADER_RESULT: Final[DataclassFormat[LeaderResult]] = DataclassFormat("the resul
 
 
 def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
-    """Sets the call's `timeout_ns` to what is left after `now_ns`, and returns its bytes.
+    """Sets the call's `timeout_ns` to the time from `now_ns` to its deadline, and returns the encoded call.
 
-    Raises: `BatchTooLarge` if the call has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
+    Raises: `BatchTooLarge`, before any data is copied, if the call has too many arguments or more than `bytes_max`
+    bytes.
     """
     check_call_size(arguments=sum(len(arguments) for arguments in call.commands))
     size = CALL_HEAD_BYTES + sum(len(version) for version in call.watch_versions)

@@ -26,9 +26,9 @@ sorted set of any size, and each replica applies it in about a tenth of a second
 """
 
 PAGE_READ_COST_BYTES: Final = 7 << 10
-"""The work, in bytes against `WORK_BYTES_MAX`, of reading one page of a collection, in addition to the page's length.
-So a call reads at most about 130,000 pages. That takes 2 to 3 seconds, so a call is refused before the default
-`redis.deadline_ms`.
+"""The bytes charged against `WORK_BYTES_MAX` for reading one page of a collection, on top of the page's length. This
+limits a leader call to about 130,000 pages. Reading those takes 2 to 3 seconds, so a larger call is refused before the
+default `redis.deadline_ms` expires.
 """
 
 KEPT_ITEM_BYTES: Final = 96
@@ -43,7 +43,7 @@ WORK_BYTES_MAX: Final = 1 << 30
 overwritten later. Producing that much takes about half a second, during which the slot's other calls wait.
 """
 SHORT_REPLY_BYTES_MAX: Final = 256
-"""A reply of up to this size is never replaced by an error for being too large, which would be no shorter."""
+"""A reply of up to this size is never replaced by a "too large" error, because the error would be no shorter."""
 
 
 class CostMeter:
@@ -63,7 +63,7 @@ class CostMeter:
         self._reply_bytes = 0
         self._work_bytes = 0
         self._decoded_bytes = 0
-        """The memory of the decoded pages of collections. The limits on pages and on the bytes read bound it."""
+        """The memory that decoded pages of collections take. It is bounded by the limits on pages and on bytes read."""
         self.changed_pages = 0
         """The number of pages of collections that the commands have changed."""
         self.held_bytes = request_bytes
@@ -105,7 +105,7 @@ class CostMeter:
         self._count_work(PAGE_READ_COST_BYTES + size)
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of `size` bytes that stays in memory, both as it is stored and as decoded `items`."""
+        """Counts a page that stays in memory in both stored and decoded form. It has `size` bytes and `items` items."""
         self._decoded_bytes += size + KEPT_ITEM_BYTES * items
         self.count_read(size)
 
@@ -170,8 +170,10 @@ class RedisReplyLimit:
         self._size = 0
 
     def fit(self, part: bytes, *, wrote: bool) -> bytes:
-        """Counts and returns the encoded `part`, or an encoded error if it does not fit. A short part always fits.
-        `wrote` says that its command may have written, so that the error must report an unknown outcome.
+        """Counts the encoded `part` against the limit and returns it, or returns an encoded error if it does not fit. A
+        short part always fits.
+
+        Set `wrote` if the part's command may have written: the error then reports an unknown outcome.
         """
         if len(part) <= SHORT_REPLY_BYTES_MAX:
             return part

@@ -11,7 +11,9 @@ from typing import Final
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 
 NOT_RUN: Final = object()
-"""The deferred reply of a command that has only prepared its run. The executor then runs the command again."""
+"""The placeholder reply of a script that has so far only run speculatively. It makes the executor run the command
+again.
+"""
 
 
 class Mispredicted(Exception):
@@ -35,23 +37,25 @@ class Transcript:
 
 
 class Lookahead:
-    """The Redis commands of one batch that have not run yet, and the transcripts of speculative runs of its scripts."""
+    """The Redis commands of one batch that have not run yet, and the transcripts of its scripts' speculative runs. In a
+    *speculative run*, a script gets predicted replies to the commands that it calls.
+    """
 
     def __init__(self, calls: list[LeaderCall]) -> None:
         self.speculates = True
         """Whether scripts of the batch may run speculatively. They may not once a prediction was wrong."""
         self.given_up = 0
-        """How many speculative runs of the batch were abandoned. Each halves the number of scripts that are later sent
-        together, because the scripts sent after an abandoned one are not run.
+        """How many speculative runs of the batch were abandoned. Scripts are sent to run in groups, and an abandoned
+        run skips the rest of its group. So each abandoned run halves the size of later groups.
         """
         self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
         """The arguments of the next scripts in order, each with its transcript, or None if its run was abandoned."""
         self._calls = deque(calls)
 
     def commands_from(self, call: LeaderCall, position: int, most: int) -> list[tuple[list[bytes], int]]:
-        """Returns up to `most` commands of the batch, from the one at `position` in `call` on, each with its client's
-        RESP version. It stops at the first call of another user. The calls before `call` are forgotten, and must not be
-        passed later.
+        """Returns up to `most` commands of the batch as `(arguments, RESP version)`, starting at
+        `call.commands[position]`. It stops at the first call of another user. The calls before `call` are forgotten,
+        and must not be passed later.
         """
         while self._calls[0] is not call:
             self._calls.popleft()

@@ -18,7 +18,11 @@ CALL_OVERHEAD_BYTES: Final = 2048
 
 
 class RunningCall:
-    """One leader call, from its arrival to `respond`. It may run several times, and counts as memory in flight."""
+    """One leader call, from its arrival to `respond`. Its memory counts as in flight during that time.
+
+    A *run* is one execution of its commands, and a call may need several runs. A *batch* is a group of calls on one
+    slot whose changes are committed together.
+    """
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
@@ -94,5 +98,7 @@ class RunningCall:
 
 
 def _is_absent_version(version: bytes) -> bool:
-    """Returns whether a version that WATCH has noted is that of an absent key: a revision, as a RESP integer."""
+    """Returns whether a version tag from WATCH stands for an absent key. Such a tag is a revision, encoded as a RESP
+    integer.
+    """
     return version.startswith(b":")

@@ -23,9 +23,9 @@ class SlotSizes:
     def __init__(self) -> None:
         self._bytes: dict[Slot, int] = {}
         self._keyless_bytes = CALL_HEAD_BYTES
-        """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any."""
+        """The bytes that count for every slot: the fixed overhead, and keyless scripts, which may run in any slot."""
         self._key_bytes: dict[bytes, int] = {}
-        """The bytes that each key is estimated to take in the commit, which holds it once however often it is used."""
+        """The estimated bytes of each key in the commit. A key counts once, however many commands use it."""
         self._keys: dict[Slot, int] = {}
         """The number of distinct keys in each slot."""
         self._arguments: dict[Slot, int] = {}

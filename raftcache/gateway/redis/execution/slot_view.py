@@ -100,8 +100,8 @@ def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
 
 
 class BatchView:
-    """The keys of one slot and namespace as the calls of a batch have left them so far. The changes stay in memory;
-    `seen` and `changes` describe their net effect for the Raft log.
+    """The keys of one slot and namespace, with the changes that a batch of leader calls has made so far. The changes
+    stay in memory; `seen` and `changes` describe their net effect for the Raft log.
     """
 
     def __init__(self, reader: LeaderReader, calls: list[LeaderCall]) -> None:
@@ -118,23 +118,22 @@ class BatchView:
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
         self.key_set = b""
-        """The bytes with which the namespace's key set tag must still begin when the batch commits, or b"" if no call
-        has listed or counted keys. That tag changes whenever a key is created or removed.
+        """The expected prefix of the namespace's key set tag, or b"" if no call has listed or counted keys. The tag
+        changes whenever a key is created or removed, and the batch commits only if the prefix still matches.
         """
         self._whole_key_set = b""
         self.grows = False
         """Whether the operations that `changes` has returned may add data. If not, a full disk accepts them."""
 
     def seen(self) -> list[tuple[bytes, bytes]]:
-        """Returns each key that was read from the shard with its version tag. The replies and changes of the calls are
-        valid only while these tags are.
+        """Returns `(key, version tag)` for each key that was read from the shard. The calls' replies and changes are
+        valid only while these tags are unchanged.
         """
         return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
 
     def require_key_set(self, *, with_count: bool) -> int:
-        """Makes it a condition of the commit that no key has been created in the pinned namespace and, if `with_count`
-        is set, that none has been removed. Returns the number of keys that the namespace had stored when this was first
-        called.
+        """Makes the commit fail if a key is created in the pinned namespace meanwhile. With `with_count`, a removed key
+        makes it fail too. Returns the namespace's number of stored keys, as of the first call of this method.
         """
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
@@ -177,10 +176,13 @@ class BatchView:
 
 
 class SlotView:
-    """The keys of one slot as one leader call sees them: `batch`, overlaid with the call's own writes until `merge`.
+    """The keys of one slot as one leader call sees them.
 
-    Every method that looks at a key may raise a `RaftCacheError`, which must end the call without effect: beyond a
-    limit on its keys or memory, or if this node no longer serves the slot.
+    The call belongs to a *batch* of calls that are committed together. It sees the batch's state plus its own writes,
+    which stay private until `merge`. "The commands" below are the Redis commands of this call.
+
+    Every method that looks at a key may raise a `RaftCacheError` if the call exceeds a limit on keys or memory, or if
+    this node no longer serves the slot. The error must end the call without effect.
     """
 
     def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: LimitsSection) -> None:
@@ -206,16 +208,20 @@ class SlotView:
         self.ttl_ms = 0
         """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
-        """The missing right, in words, of the last script command that was refused, or "" if none was."""
+        """A description of the right that a script's last refused command lacked, or "" if no command was refused."""
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
         """Whether a command that `may_add` has changed a collection, even if the collection has not grown."""
         self.wait_hint: list[bytes] = []
-        """What is needed to repeat a blocking read that has found nothing, as in `LeaderResult.wait_hint`."""
+        """The revision and the arguments with which to repeat a blocking read that has found nothing. See
+        `LeaderResult.wait_hint`.
+        """
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
-        """The keys that this call was the first of its batch to read from the shard; None stands for an absent key."""
+        """The keys that this call has read from the shard, except those that its batch had read already. None stands
+        for an absent key.
+        """
         self._before: dict[bytes, ViewEntry | None] = {}
         """The keys that the commands have looked at, as they were when the commands began."""
         self._changed: dict[bytes, ViewEntry | None] = {}
@@ -250,8 +256,8 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns this call's private version of the collection under `key`. It starts from `changed`, which an earlier
-        call of the batch has left, or from the stored collection if that is None.
+        """Returns this call's private version of the collection under `key`. `changed` is the version to start from if
+        an earlier call of the batch has changed the collection. If it is None, the stored collection is used.
         """
         if changed is not None:
             earlier = changed.pager.source
@@ -289,8 +295,8 @@ class SlotView:
         return self._stored[key]
 
     def peek(self, key: bytes, kept_bytes_max: int) -> ViewEntry | None:
-        """Returns what `get` would return, without making the key a condition of the commit or counting its memory. So
-        no reply may depend on the result. A value of up to `kept_bytes_max` bytes is kept for a later `get`.
+        """Like `get`, but the commit does not check that the key is unchanged, so no reply may depend on the result.
+        The key's memory is not counted. A value of up to `kept_bytes_max` bytes is kept for a later `get`.
         """
         batch = self._batch
         if key in self._changed:

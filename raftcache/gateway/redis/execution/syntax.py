@@ -31,12 +31,12 @@ class ArgumentReader:
 
     def __init__(self, name: str, arguments: list[bytes], at: int, reserved: int) -> None:
         self.name = name
-        """The command's name in the table, for the texts of errors."""
+        """The command's name for error messages, as in the command table. A subcommand is `parent|subcommand`."""
         self.arguments = arguments
         self._at = at
         self._end = len(arguments)
         self._reserved = reserved
-        """The number of last arguments that `rest` leaves to later parts of the syntax."""
+        """The number of trailing arguments that `rest` leaves unread, for later parts of the syntax."""
         self._peeked: bytes | None = None
 
     def left(self) -> int:
@@ -75,7 +75,7 @@ class ArgumentReader:
         return self.arguments[self._at - 1]
 
     def integer(self) -> int:
-        """Takes the next argument as an integer. Raises: `CommandError` if it is none."""
+        """Takes the next argument as an integer. Raises: `CommandError` if it is missing or not an integer."""
         return parse_integer(self.take())
 
     def take_many(self, count: int, error: str = SYNTAX_ERROR) -> list[bytes]:
@@ -96,7 +96,9 @@ class ArgumentReader:
             raise CommandError(error)
 
     def usage_error(self) -> CommandError:
-        """Returns Redis' error for arguments that fit no form of the command, which differs for a subcommand."""
+        """Returns Redis' error for arguments that fit no form of the command. A subcommand gets "unknown subcommand or
+        wrong number of arguments", and any other command a syntax error.
+        """
         parent, _, subcommand = self.name.upper().partition("|")
         if not subcommand:
             return CommandError(SYNTAX_ERROR)
@@ -110,12 +112,12 @@ class _SyntaxPart:
     """Consecutive arguments of a Redis command that are parsed into one parameter of its function."""
 
     read: Callable[[ArgumentReader], object] | None = None
-    """Takes the arguments and returns the parameter. None stands for one argument that is passed as it is."""
+    """The function that parses this part's arguments into the parameter. If None, one argument is passed unchanged."""
     count: int = 1
-    """The number of arguments, or with `more` their least number."""
+    """The number of arguments. If `more` is set, it is the minimum."""
     more: bool = False
     key_step: int = 0
-    """The distance between keys among the arguments, of which the first is a key. 0 means that there are no keys."""
+    """Which arguments are keys: 0 for none, 1 for all, and 2 for every second one, starting with the first."""
     counts_keys: bool = False
     """Whether the first argument is the number of keys that follow it."""
     check: Callable[[bytes, LimitsSection], None] | None = None
@@ -142,8 +144,9 @@ class Syntax(Generic[*Ts]):
         return Syntax([*self.parts[:-1], replace(self.parts[-1], count=count)])
 
     def checked(self, check: Callable[[bytes, LimitsSection], None]) -> "Syntax[*Ts]":
-        """Returns this syntax with a limit on each argument of its last part. `check` raises `InvalidRequest` for one
-        that Redis accepts and raftcache does not. Inside MULTI it is called when the command is queued.
+        """Returns a copy of this syntax that calls `check` on each argument of its last part. `check` raises
+        `InvalidRequest` for an argument that Redis accepts but raftcache does not. Inside MULTI, the check runs when
+        the command is queued.
         """
         return Syntax([*self.parts[:-1], replace(self.parts[-1], check=check)])
 
@@ -159,8 +162,8 @@ def one_of(meanings: dict[bytes, T]) -> Syntax[T]:
 
 
 def optional(parse: Callable[[bytes], T], *, arity_error: bool = False) -> Syntax[T | None]:
-    """Declares a last argument that may be absent. Further ones get `ArgumentReader.usage_error`, or with `arity_error`
-    the error for a wrong number of arguments.
+    """Declares an optional last argument. Extra arguments raise `ArgumentReader.usage_error` or, if `arity_error` is
+    set, Redis' error for a wrong number of arguments.
     """
 
     def read(reader: ArgumentReader) -> T | None:
@@ -172,18 +175,20 @@ def optional(parse: Callable[[bytes], T], *, arity_error: bool = False) -> Synta
 
 
 def several(count: int, read: Callable[[ArgumentReader], T], *, more: bool = False) -> Syntax[T]:
-    """Declares `count` arguments, or with `more` at least so many, which `read` takes and converts."""
+    """Declares `count` arguments, or at least `count` if `more` is set. `read` parses them into one parameter."""
     return Syntax([_SyntaxPart(read, count, more)])
 
 
 def counted_keys(read: Callable[[ArgumentReader], list[bytes]]) -> Syntax[list[bytes]]:
-    """Declares a count followed by that many keys. `read` takes both, and raises the command's own errors."""
+    """Declares a count followed by that many keys. `read` consumes the count and the keys, returns the keys, and raises
+    the errors that are specific to the command.
+    """
     return Syntax([_SyntaxPart(read, 2, more=True, counts_keys=True)])
 
 
 def fixed(**parameter: T) -> Syntax[T]:
-    """Declares a parameter that takes no argument, such as `fixed(reverse=True)`. It tells apart the commands that
-    share a function. Like the others it is passed by position, so its name is only for the reader.
+    """Declares a constant parameter that consumes no argument, such as `fixed(reverse=True)`. It lets several commands
+    share one function. The value is passed by position, so the keyword is only documentation.
     """
     (value,) = parameter.values()
     return several(0, lambda _: value)
@@ -219,7 +224,7 @@ NO_ARGUMENTS: Final[Syntax[()]] = Syntax([])
 KEY: Final[Syntax[bytes]] = Syntax([_SyntaxPart(key_step=1)])
 STRING: Final[Syntax[bytes]] = Syntax([_SyntaxPart()])
 VALUE: Final[Syntax[bytes]] = STRING.checked(check_value)
-"""A string that may be stored, so that `limits.value_bytes_max` bounds it."""
+"""A string argument that the command may store. Its length is limited by `limits.value_bytes_max`."""
 INTEGER: Final[Syntax[int]] = several(1, ArgumentReader.integer)
 
 KEYS: Final[Syntax[list[bytes]]] = Syntax([_SyntaxPart(ArgumentReader.rest, more=True, key_step=1)])
@@ -230,7 +235,7 @@ VALUES: Final[Syntax[list[bytes]]] = STRINGS.checked(check_value)
 OPTIONS: Final[Syntax[ArgumentReader]] = several(0, lambda reader: reader, more=True)
 """Declares all remaining arguments, which the command's function reads itself from an `ArgumentReader`."""
 NAME: Final[Syntax[str]] = several(0, lambda reader: reader.name)
-"""The command's name in the table, for the texts of errors and events. It takes no argument."""
+"""Declares a parameter that receives the command's name, for error messages and events. It consumes no argument."""
 
 
 class CommandParser:
@@ -242,7 +247,7 @@ class CommandParser:
         self._name = name
         self._first: int = 2 if "|" in name else 1
         self.count: int = sum([part.count for part in parts])
-        """The least number of arguments behind the name."""
+        """The minimum number of arguments after the command's name."""
         self.key_positions = (0, 0, 0)
         """`(first, last, step)`, as in COMMAND INFO. A last position of -1 means the last argument."""
         self.key_count_at = 0
@@ -297,8 +302,8 @@ class CommandParser:
             return None
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
-        """Returns the declared keys. Those behind an invalid `numkeys` are left out: the command then fails when it
-        runs, which does not abort a transaction.
+        """Returns the arguments that the syntax declares as keys. If `numkeys` is invalid, the keys after it are left
+        out. Such a command fails only when it runs, so it does not abort a transaction.
         """
         first, last, step = self.key_positions
         if last < 0:

@@ -47,8 +47,8 @@ class ScriptRun:
     """One run of a Lua script, as it is passed to the `LuaInterpreter`."""
 
     request: list[bytes]
-    """The first message to the Lua process: the source, RESP version, number of keys, keys and arguments. A source
-    alone is only compiled.
+    """The first message to the Lua process: the source, RESP version, number of keys, keys and arguments. If the
+    message holds only the source, the script is compiled but not run.
     """
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""

@@ -41,11 +41,11 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 
 SCRIPTS_MAX: Final = 64
-"""The most scripts of a `ScriptGroup`. A message to the Lua process takes no further group once it has this many
-scripts, which run for about 2 ms.
+"""The most scripts in a `ScriptGroup`. A message to the Lua process is also full once it has this many. Running so many
+scripts takes about 2 ms.
 """
 MESSAGE_BYTES: Final = 256 << 10
-"""The size at which a `ScriptGroup` takes no further script, and a message to the Lua process no further group."""
+"""The size at which a `ScriptGroup` is full. It is also the size at which a message to the Lua process is full."""
 WAITING_BYTES_MAX: Final = 4 << 20
 """While the unsent `ScriptGroup`s hold this many bytes, further scripts run without speculation. No other limit counts
 the memory of their values.
@@ -57,8 +57,8 @@ SCRIPT_PARTS_MAX: Final = 32
 VALUE_BYTES_MAX: Final = 1024
 """The longest value that is sent to the Lua process. A script whose key holds a longer one runs without speculation."""
 BACKOFF_RUNS: Final = 16
-"""How many ordinary runs a script gets after a speculative one was given up. So a script that always needs other
-commands wastes few round trips, and one that rarely does is soon tried again.
+"""After a speculative run of a script fails, this many of its next runs skip speculation. A script that always fails
+thus wastes few round trips, and one that rarely fails is soon tried again.
 """
 BACKOFFS_MAX: Final = 1024
 """The most scripts for which a failed speculative run is remembered. Beyond that, all are forgotten."""
@@ -103,7 +103,9 @@ class ScriptGroup:
 
 
 OnTranscripts = Callable[[list[Transcript]], None]
-"""A callback that gets the transcripts of the first scripts of a group, up to the first run that was given up."""
+"""A callback that gets the transcripts of a group's scripts, in order. The list ends before the first script whose
+speculative run failed.
+"""
 
 
 class Speculator:
@@ -121,10 +123,12 @@ class Speculator:
         self._in_flight: set[int] = set()
         """The users whose Lua process has been sent groups of scripts, and has not responded yet."""
         self._backoffs: dict[int, int] = {}
-        """How many more ordinary runs each script gets, by its source's hash plus its user."""
+        """The number of ordinary runs left in each script's backoff. The key is `hash(source) + user`."""
 
     def accepts(self, user: int, source: bytes) -> bool:
-        """Returns whether a script should run speculatively: not during a backoff, nor beyond `WAITING_BYTES_MAX`."""
+        """Returns whether a script should run speculatively. It must have no backoff, and the unsent groups must hold
+        less than `WAITING_BYTES_MAX`.
+        """
         return self._waiting_bytes < WAITING_BYTES_MAX and not (
             self._backoffs and hash(source) + user in self._backoffs
         )

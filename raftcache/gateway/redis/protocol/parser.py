@@ -18,8 +18,9 @@ ARGUMENTS_MAX: Final = 200_001
 COMMAND_BYTES_MAX: Final = 64 << 20
 """The maximum memory of all arguments of one command."""
 ARGUMENT_BYTES_MAX: Final = 20 << 20
-"""The maximum size of one argument, which is copied in one step. It is above the largest value, so that a value that is
-merely too large gets an error on a connection that stays open."""
+"""The maximum size of one argument, which is copied in one step. Exceeding it closes the connection. It is set above
+the limit on values, so that a slightly oversized value only gets an error reply.
+"""
 UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
 """The maximum number of arguments of one command before the client has signed in, as in Redis."""
 UNAUTHENTICATED_BYTES_MAX: Final = 16 << 10
@@ -59,7 +60,7 @@ class RespParser:
         self._buffer = b""
         self._at = 0
         self._arguments: list[bytes] = []
-        """The arguments of the incomplete command. It lacks `_missing` more, and takes `_size` bytes so far."""
+        """The arguments of the current command so far. They take `_size` bytes, and `_missing` more are to come."""
         self._missing = 0
         self._size = 0
         self._length = _INCOMPLETE
@@ -81,7 +82,8 @@ class RespParser:
     def next(self) -> list[bytes] | None:
         """Returns the next command, or None if more bytes must arrive first.
 
-        An empty list stands for an empty command, or for a step within a long one: call again.
+        An empty list means "call again": the command was empty, or the parser has paused within a long command.
+
         Raises: `CommandError`, after which the connection must end.
         """
         if not self._missing:
@@ -133,8 +135,8 @@ class RespParser:
         return arguments
 
     def _read_length(self, type_byte: int, length_max: int) -> int:
-        """Reads a header line such as `$5` or `*3`, and returns its number or `_INCOMPLETE`. The usual line, which is
-        whole and valid, allocates nothing.
+        """Reads a header line such as `$5` or `*3`, and returns its number or `_INCOMPLETE`. It allocates nothing in
+        the usual case of a complete, valid line.
 
         Raises: `CommandError` if the line lacks `type_byte`, is malformed, or announces more than `length_max`.
         """
@@ -183,7 +185,7 @@ class RespParser:
             self._buffer, self._at = self._next_read(), 0
 
     def _fill(self, size: int) -> bool:
-        """Makes the buffer hold `size` unread bytes, if they have arrived, and returns whether they have."""
+        """Fills the buffer to at least `size` unread bytes. Returns False if that many have not arrived yet."""
         lacking = size - (len(self._buffer) - self._at)
         if lacking > self.waiting_bytes:
             return False

@@ -15,9 +15,11 @@ from raftcache.gateway.redis.protocol.replies import refusal
 PATTERN_BYTES_MAX: Final = 1024
 """The maximum length of a glob pattern from its first special character on, which bounds the time to compile it."""
 PREFIX_BYTES_MAX: Final = 64 << 10
-"""The maximum length of a glob pattern before its first special character. It is that of the longest key."""
+"""The maximum length of a glob pattern before its first special character. It equals the maximum key length."""
 SHORT_NAME_BYTES_MAX: Final = 512
-"""The longest name, not counting the pattern's literal start, that is always matched by a regular expression."""
+"""Names up to this length, not counting the pattern's literal prefix, are always matched by a regular expression. For
+longer names, a costly pattern uses `_automaton`.
+"""
 STEP_BYTES: Final = 4096
 """How many bytes of a name `GlobPattern.matches_in_steps` matches in one step, which takes up to a millisecond."""
 
@@ -84,7 +86,9 @@ def literal_prefix(glob: bytes) -> bytes:
 
 
 def _elements(glob: bytes) -> list[bytes]:
-    """Translates a glob pattern into a regular expression for each byte that it asks for, and b"" for each star."""
+    """Splits a glob pattern into elements: b"" for a star, and otherwise a regular expression that matches one byte.
+    For example, `a?*` gives `[b"a", b".", b""]`.
+    """
     elements: list[bytes] = []
     for token in _TOKEN.finditer(glob):
         if token[0] == b"*":
@@ -98,9 +102,10 @@ def _elements(glob: bytes) -> list[bytes]:
 
 @lru_cache(maxsize=16)
 def _automaton(glob: bytes) -> tuple[list[int], int, int]:
-    """Compiles a glob pattern into an automaton whose sets of states are bit masks. Bit n says that n elements other
-    than stars have matched. Returns the states that each byte value may enter, the states on which a star loops, and
-    the final state.
+    """Compiles a glob pattern into a Shift-And automaton. State n means that n elements other than stars have matched,
+    and a set of states is a bit mask.
+
+    Returns (the states that each byte value may enter, the states on which a star loops, the final state).
     """
     states: dict[bytes, int] = {}
     last = 1

@@ -23,20 +23,20 @@ SHARDED_HINT: Final = (
     "This database is sharded. A pinned one has no such limit: `raftcache namespace convert redis-N --pinned` makes "
     "database N one"
 )
-"""The end of the errors that only a sharded database has."""
+"""The hint that is appended to errors that occur only in a sharded database."""
 CROSSSLOT: Final = f"CROSSSLOT Keys in request don't hash to the same slot. {SHARDED_HINT}"
 
 WRONGTYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 NULL_ARRAY: Final = object()
-"""The reply of a command that has found nothing and otherwise returns an array. RESP2 has a nil of its own for that."""
+"""The nil reply of a command that normally returns an array. RESP2 encodes it as `*-1`, unlike a nil string."""
 
 
 _HEAD_BYTES: Final = 12
 """The bytes that RESP adds around a value of a few megabytes: its type, its length and the line ends."""
 _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
-"""The precomputed headers of short bulk strings, by length. mypyc compiles formats with only `%b`, but leaves `%d` to
-the interpreter.
+"""The precomputed headers of short bulk strings, by length. They avoid the slow `%d` format, which mypyc leaves to the
+interpreter while it compiles `%b`.
 """
 
 

@@ -18,21 +18,23 @@ encoded `LeaderResult`.
 """
 
 KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes]])
-"""The user and namespace of a leader call's `KeyRights`, and its readable, writable and publishable prefixes."""
+"""The format of the `KeyRights` in a leader call: `(user, namespace, readable prefixes, writable prefixes, publishable
+prefixes)`.
+"""
 
 # --- Broadcasts -------------------------------------------------------------------------------------------------------
 
 BROADCAST_TIMEOUT_MS: Final = 2000
-"""How long a command waits for a node to adopt its change. That is well below clients' timeouts of 5 s."""
+"""How long a command that broadcasts a change waits for each node. It is well below clients' timeouts of 5 s."""
 
 SET_SLOW_LOG: Final = Rpc(131, tuple[str, int], None, timeout_ms=BROADCAST_TIMEOUT_MS)
-"""Sets the slow log's setting with this name to this value."""
+"""Changes one setting of the slow log. The request is `(name, value)`."""
 
 SET_EVENT_FLAGS: Final = Rpc(132, str, None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
 """Sets `notify-keyspace-events`."""
 
 LOAD_SCRIPT: Final = Rpc(133, tuple[int, bytes], None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
-"""Caches a script for the user with this id."""
+"""Caches a script for one user. The request is `(user id, script)`."""
 
 FLUSH_SCRIPTS: Final = Rpc(134, int, None, timeout_ms=BROADCAST_TIMEOUT_MS)
 """Removes the cached scripts of the user with this id."""
@@ -65,8 +67,8 @@ class SubscriberLeaseRequest(Struct, array_like=True):
 
 
 SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
-"""Renews the sender's lease to have pub/sub subscribers, and returns an empty list. Without `renews`, it returns the
-nodes that may have such a lease instead.
+"""Renews the lease that lets the sender have pub/sub subscribers, and returns an empty list. If the request's `renews`
+is False, it only returns the nodes that may hold such a lease.
 """
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
@@ -86,12 +88,12 @@ class SubscriberQuery(Struct, array_like=True):
     visible_prefixes: list[bytes]
     """The prefixes of the names that the user may see."""
     sees_keyspace: bool
-    """Whether the user may see keyspace channels, whose names may hold those of keys."""
+    """Whether the user may see the channels of keyspace notifications, whose names can reveal key names."""
 
 
 SUBSCRIBER_PAGE: Final = MessageCodec(dict[bytes, int], None)
-"""Encodes a map from a few channels or patterns to their numbers of subscribers. Encoding all in one step would stall
-the event loop.
+"""The codec for one page of subscriber counts, by channel or pattern. The counts are split into pages because encoding
+all of them at once would stall the event loop.
 """
 SubscriberPages = list[bytes] | None
 

@@ -32,7 +32,7 @@ from raftcache.ids import NO_USER
 from raftcache.key_range import prefix_end
 
 RETRY_SECONDS: Final = 0.1
-"""How long a connection waits before it asks again for a check of its password, if the node could not check it."""
+"""How long a connection waits before it retries a password check that the node was unable to run."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
 _ON_KEYS: Final = "this user has no permissions to access one of the keys used as arguments"
@@ -58,9 +58,11 @@ class ClientAccess:
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The encoded `KeyRights` as of the client's last accepted script or command that lists keys, if any."""
+        """The client's encoded `KeyRights`. They are updated whenever a script or a key-listing command is accepted,
+        and are empty before the first.
+        """
         self.script_user: int = 0
-        """The id of the user as whom the client's last script was admitted."""
+        """The id of the client's user at the time when its last script was accepted."""
         self._env = env
         self._authorizer: Authorizer = env.gateway.authorizer
         self._connection = connection
@@ -242,8 +244,8 @@ class ClientAccess:
             self.script_user = self.permissions.user_id
 
     def require_again(self, call: CommandCall, namespace: str) -> None:
-        """Checks that the client still has the rights for `call`, which was admitted earlier. While its password is
-        being checked, because access control was just switched on, it keeps its earlier rights.
+        """Checks that the client still has the rights for `call`, which was admitted earlier. If access control was
+        just switched on, the client keeps its earlier rights until its password has been checked.
 
         Raises: `PermissionDenied`; `Unavailable` if this node's copy of the rights may be out of date.
         """
@@ -258,13 +260,13 @@ class ClientAccess:
         self.require(call, namespace)
 
     def _require_keys(self, call: CommandCall, namespace: str) -> None:
-        """Raises `PermissionDenied` unless the user may do in `namespace` what `call` does to each of its keys."""
+        """Raises `PermissionDenied` unless the user has the rights that `call` needs on its keys in `namespace`."""
         if forbidden := self._rights_in(namespace).forbidden_on_keys(call.command, call.arguments, call.keys):
             raise self.deny(call.command.method, _ON_KEYS, forbidden)
 
     def _forbidden_command(self, call: CommandCall, namespace: str) -> str:
-        """Returns "" if the user has the right that `call` needs, apart from keys and channels, while the database
-        in `namespace` is selected. Otherwise it returns words that complete "user NAME may not ...".
+        """Returns "" if the user may run the command of `call` in `namespace`, and otherwise the words that complete
+        "user NAME may not ...". It does not check the call's keys and channels.
         """
         permissions, needs = self.permissions, call.command.needs
         if needs is RequiredRight.SETTINGS:
@@ -315,8 +317,8 @@ class ClientAccess:
         return self.permissions.has(Privilege.MONITOR)
 
     def may_subscribe(self, name: bytes, *, is_pattern: bool) -> bool:
-        """Returns whether the user may subscribe to the channel or pattern `name`. A pattern must match only channels
-        that the user may subscribe to. Keyspace events need the right to read a key that they may be about.
+        """Returns whether the user may subscribe to the channel or pattern `name`. A pattern must match only allowed
+        channels. A keyspace channel is allowed if it can carry events about a key that the user may read.
         """
         permissions = self.permissions
         if name.startswith(KEYSPACE_PREFIX):
@@ -327,11 +329,12 @@ class ClientAccess:
         return subscribable.contains(name)
 
     def _may_get_events(self, name: bytes, *, is_pattern: bool) -> bool:
-        """Returns whether the keyspace channel `name` can carry events about a key that the user may read. Of a
+        """Returns whether the keyspace channel `name` can carry events about a key that the user may read. For a
         pattern, only the literal prefix counts.
 
-        This closes a timing channel. Subscriptions are looked up by name before rights are checked, so many
-        subscriptions to another user's key would slow the node measurably if its name was guessed right.
+        This prevents a timing attack. An event's subscriptions are looked up by name before rights are checked. An
+        attacker could thus subscribe many times to the guessed name of another user's key, and confirm the guess by
+        measuring how the node slows down.
         """
         prefix = literal_prefix(name) if is_pattern else name
         for database, namespace in enumerate(DATABASE_NAMESPACES):
@@ -345,8 +348,8 @@ class ClientAccess:
         return False
 
     def may_receive(self, namespace: str, name: bytes) -> bool:
-        """Returns whether the client may get a keyspace event about the key `name` in `namespace` or, if `namespace`
-        is "", a message that was published to the channel `name`.
+        """Returns whether the client may receive a keyspace event about the key `name` in `namespace`. If `namespace`
+        is "", it checks a message published to the channel `name` instead.
         """
         if self._unchecked:
             return True

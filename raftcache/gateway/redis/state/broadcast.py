@@ -30,7 +30,8 @@ class Broadcast(Generic[RequestT, ResponseT]):
         node.env.rpc.serve(rpc, handler)
 
     def send(self, request: RequestT, done: Callable[[dict[NodeId, ResponseT]], None]) -> None:
-        """Calls `done` once with the responses to `request`, which leave out the nodes that fail or time out.
+        """Sends `request` to all nodes, and calls `done` once with their responses. Nodes that fail or time out are
+        left out.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """

@@ -27,7 +27,9 @@ class ClientSocket(asyncio.Protocol):
         self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
         self.hung_up = False
-        """Whether the client's sending side or the socket has closed. No blocking command then takes an element."""
+        """Whether the client has half-closed the connection, or the socket has closed. A blocking command such as BLPOP
+        then pops no element, because the client may never read the reply.
+        """
         self.stopping = False
         """Whether the node is stopping, so that no command may block."""
         self.lost = False

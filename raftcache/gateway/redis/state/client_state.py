@@ -16,12 +16,12 @@ from raftcache.shard.request import Consistency
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
 RELEASED_AT_ONCE_MAX: Final = 4096
-"""The most pub/sub messages that are sent in one event-loop iteration after waiting for a check of the client's rights.
-It is more than can arrive in one iteration.
+"""The most withheld pub/sub messages that are released in one event-loop iteration. Messages are withheld while the
+client's rights are checked. Fewer than this can arrive in one iteration, so the backlog shrinks.
 """
 WHOLE_COMMAND_BYTES_MAX: Final = 4096
-"""The size above which a command's arguments are shortened for the slow log as soon as it starts, because no limit
-counts its memory once it has a reply. A smaller command is shortened only if it is logged.
+"""The largest command whose arguments are kept whole in case the slow log needs them. Those of a larger command are
+shortened when it starts, because no memory limit counts them once the command has a reply.
 """
 
 
@@ -61,8 +61,8 @@ class BlockingCommand:
         """Whether the client counts as blocked: its first attempt has found nothing, and it has no reply yet."""
 
     def end(self, reply: object) -> None:
-        """Ends the command with `reply`, unless it has ended. An attempt in flight that may pop an element is awaited
-        first, and that element is the reply instead.
+        """Ends the command with `reply`, unless it has ended. If an attempt to pop an element is in flight, the command
+        waits for it first. A popped element is sent instead of `reply`.
         """
         raise NotImplementedError
 
@@ -72,7 +72,9 @@ class BlockingCommand:
 
 
 class ClientState:
-    """What a client's commands have selected, and its unwritten replies. The subclass `RedisClient` runs commands."""
+    """The state of one Redis connection, such as its selected database, its subscriptions and its unwritten replies.
+    The subclass `RedisClient` runs commands.
+    """
 
     def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
         self.env: RedisEnv = env
@@ -89,7 +91,7 @@ class ClientState:
         """The name of the namespace that stores the selected database."""
         self.consistency = Consistency.LINEARIZABLE
         self.slots_known_at_ns: int = connection.opened_ns
-        """The monotonic time as of which a cluster client is taken to know the slots of this node."""
+        """A cluster client is assumed to know all changes of this node's slots up to this monotonic time."""
         self.transaction = MultiState()
         self.blocking: BlockingCommand | None = None
         """The blocking command that is running, or None."""
@@ -130,8 +132,8 @@ class ClientState:
         return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
 
     def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
-        """Lets CLIENT TRACKING, if it is on, see a command on keys that is about to be sent to its shard. It may be
-        a part of a command such as MGET. `key_count` is the number of keys of the whole command.
+        """Tells CLIENT TRACKING, if it is on, that a command on keys is about to be sent to its shard. The command may
+        be one part of a larger one, such as an MGET. `key_count` is the number of keys in all parts.
         """
         raise NotImplementedError
 
@@ -241,7 +243,7 @@ class ClientState:
 
 
 def _grpc_code(error: bytes) -> str:
-    """Returns the gRPC status name for an encoded Redis error, because both servers share their metrics."""
+    """Returns the gRPC status name for an encoded Redis error. The Redis and gRPC servers share their metrics."""
     codes = {
         b"-UNCERTAIN": "UNKNOWN",
         b"-TRYAGAIN": "UNAVAILABLE",

@@ -43,8 +43,8 @@ _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.S3FIFO: "allkeys-lfu",
     Eviction.TTL: "volatile-ttl",
 }
-"""The `maxmemory-policy` that Redis clients are told for each policy. Redis has no S3-FIFO, and tools accept only its
-own names, of which `allkeys-lfu` comes closest.
+"""The `maxmemory-policy` that is reported to Redis clients for each eviction policy. Tools accept only Redis' own
+names, so S3-FIFO is reported as the closest of them, `allkeys-lfu`.
 """
 
 
@@ -104,8 +104,9 @@ class Databases:
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
     def with_settings(self, name: str, change: NamespaceChange, listed: NamespaceList) -> NamespaceList:
-        """Returns the list of namespaces with `change` applied to the database in the namespace `name`, which is
-        created if it is missing. Raises: `PreconditionFailed` if there are too many namespaces.
+        """Returns `listed` with `change` applied to the namespace `name`. A missing namespace is created first.
+
+        Raises: `PreconditionFailed` if there are too many namespaces.
         """
         if name not in listed.by_name:
             listed = listed.with_new(name, self._defaults, self.catalog.shard_slots())
@@ -113,9 +114,9 @@ class Databases:
 
     def refresh(self, name: str, on_created: Callable[[RaftCacheError | None], None] | None) -> RaftCacheError:
         """Starts fetching the namespace `name` from the catalog, and returns the retryable error to report meanwhile.
-        Call it after `NamespaceNotFound`, which means that the database is new or was flushed.
 
-        A missing namespace is created only if `on_created` is given, which then gets the error of that attempt or None.
+        Call it after `NamespaceNotFound`, which means that the database is new or was flushed. A missing namespace is
+        created only if `on_created` is given. That callback then gets None on success, or the error.
         """
         is_missing = [False]
 

@@ -27,7 +27,7 @@ class CallbackLoop(Protocol):
 
 
 class RedisEnv:
-    """What every part of a node's Redis server depends on."""
+    """The objects that all parts of a node's Redis server share, such as the gateway, settings and event loop."""
 
     def __init__(
         self,

@@ -48,12 +48,13 @@ _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
     ChangeKind.EVICTED: ("e", b"evicted"),
 }
 _TYPE_FLAGS: Final = "$hslzt"
-"""The flag of `notify-keyspace-events` that selects the events of each `ValueType`, at the index of its number."""
+"""The `notify-keyspace-events` flag for each type of value, indexed by `ValueType`."""
 
 
 def _events_of(change: Change) -> list[tuple[str, bytes]]:
-    """Returns the keyspace events of one change of a key, each as the flag that selects it and its name. A write of a
-    collection has one for each kind of command that has taken part in it.
+    """Returns the keyspace events for one change of a key, as pairs of `notify-keyspace-events` flag and event name.
+
+    A write of a collection may combine several kinds of command, and has one event for each kind.
     """
     entry = change.after() if root_head_of(change.new) else None
     if entry is None:
@@ -63,8 +64,9 @@ def _events_of(change: Change) -> list[tuple[str, bytes]]:
 
 
 class KeyspaceNotifier:
-    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. While there are
-    any, one watcher follows the changes of all keys.
+    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node.
+
+    While there are subscribers, one watcher follows the changes of all keys.
     """
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
@@ -190,7 +192,7 @@ class KeyspaceNotifier:
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:
-        """Stops counting `size` bytes of delivered events, and resumes the watcher if it has paused for them."""
+        """Subtracts `size` from the bytes of queued events, and resumes the paused watcher if there is room again."""
         self._queued_bytes -= size
         if self._watcher is not None and self.accepts_events():
             self._watcher[0].resume(self._watcher[1])

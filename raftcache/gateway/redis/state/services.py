@@ -31,8 +31,8 @@ class RedisServices:
             client.connection.request_turn()
 
     def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
-        """Calls `Databases.refresh` for the namespace `name`, by default the client's. A missing database is created if
-        the client's user has a right in it.
+        """Starts fetching the namespace `name` (by default the client's) from the catalog, and returns the retryable
+        error to report meanwhile. A missing database is created if the client's user has a right in it.
         """
         name, access = name or client.namespace, client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")

@@ -34,7 +34,7 @@ class RedisStats:
         self.input_bytes = 0
         self.output_bytes = 0
         self.connections_total = 0
-        """The number of connections since the process started. It is a part of the newest client's id."""
+        """The number of connections since the process started. Each new client's id is derived from this counter."""
         self.rejected_connections = 0
         self.evicted_clients = 0
         self.error_replies = 0

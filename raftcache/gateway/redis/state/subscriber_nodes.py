@@ -26,13 +26,13 @@ from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
-"""The interval at which a node checks its lease to have subscribers, and the commands that wait for other nodes."""
+"""The interval at which a node checks its subscriber lease, and checks on commands that wait for other nodes."""
 RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
 LEASE_NS: Final[int] = 3 * NS_PER_SECOND
-"""How long a node keeps its subscribers after it has sent the last successful request for a lease."""
+"""How long a lease lets a node keep its subscribers, counted from when the node sent the request for it."""
 GRANT_NS: Final[int] = 3_500 * NS_PER_MS
-"""How long a node remembers a lease to have subscribers that it has granted. It exceeds `LEASE_NS` by a tick, and by 11
-% for the drift of clocks.
+"""How long a node remembers that it has granted a subscriber lease. It is `LEASE_NS` plus a tick, plus 11 % for clock
+drift.
 """
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 """How long a pub/sub command waits for other nodes. It outlasts a dead node's lease (`GRANT_NS`), and is below clients'
@@ -61,9 +61,10 @@ class _NodesRequest:
 
 
 class SubscriberNodes:
-    """Sends messages to the nodes that may have pub/sub subscribers. A node may have them only while it holds a lease
-    from a majority of the grantors, which are the nodes of the catalog's voters. This class keeps this node's lease,
-    and grants those of others.
+    """Sends messages to the nodes that may have pub/sub subscribers.
+
+    A node may have subscribers only while it holds a lease from a majority of the *grantors*: the nodes of the
+    catalog's voters. This class renews this node's lease, and grants leases to other nodes.
     """
 
     def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
@@ -81,8 +82,8 @@ class SubscriberNodes:
         """The list of grantors when this node last answered a request about leases."""
         self._requests: dict[_NodesRequest, None] = {}
         self._silent: set[NodeId] = set()
-        """The nodes that did not answer a message, had no lease, and have not responded since. A new message asks the
-        grantors about them at once.
+        """The nodes that failed to answer a message, turned out to have no lease, and have not responded since. Rather
+        than wait for them, `send_once` asks the grantors about them at once.
         """
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
@@ -132,8 +133,8 @@ class SubscriberNodes:
         return [] if catalog is None else sorted([each.node for each in catalog.voters()])
 
     def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool = False) -> None:
-        """Asks the grantors which nodes may have a lease or, with `renews`, to renew this node's. `done` gets those
-        nodes (none for a renewal), and is called only if a majority responds.
+        """Asks the grantors which nodes may hold a lease, and passes those nodes to `done`. With `renews`, it renews
+        this node's lease instead, and `done` gets an empty set. `done` is called only if a majority responds.
         """
         grantors = self._grantors()
         responses: list[list[NodeId]] = []
@@ -197,8 +198,8 @@ class SubscriberNodes:
             self._env.rpc.call(node, request.rpc, request.message, on_response, request.begun_ns + TIMEOUT_NS)
 
     def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
-        """Records a node's response. After an error the request keeps waiting for that node, unless the message must
-        not be repeated and has certainly not arrived.
+        """Records a node's response. After an error, the request normally keeps waiting for that node. It gives the
+        node up only if a `send_once` message has definitely not arrived.
         """
         request.in_flight.discard(node)
         if not isinstance(outcome, RaftCacheError):
@@ -210,7 +211,9 @@ class SubscriberNodes:
         self._maybe_finish(request)
 
     def _on_holders(self, requests: list[_NodesRequest], holders: set[NodeId]) -> None:
-        """Lets `requests`, which began before the grantors were asked, wait only for the `holders` of leases."""
+        """Makes `requests` wait only for the lease `holders` that the grantors have reported. The requests must have
+        begun before the grantors were asked.
+        """
         holders.add(self._env.node_id)
         for request in [each for each in requests if each in self._requests]:
             if request.is_query:
@@ -245,7 +248,7 @@ class SubscriberNodes:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Maintains the lease, ends what has waited too long, and asks the grantors about nodes that are late."""
+        """Maintains the lease, fails overdue subscriptions and requests, and asks the grantors about late nodes."""
         self._ticking = False
         self.start_timer()
         self.check_lease()

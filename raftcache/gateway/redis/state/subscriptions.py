@@ -85,7 +85,9 @@ class PubSub:
         return any(self._subscribers.values())
 
     def _disconnect_all(self) -> None:
-        """Disconnects all subscribers, because other nodes may no longer count them."""
+        """Disconnects all subscribers after this node was paused or cut off from the catalog. Other nodes may no longer
+        know that this node has subscribers.
+        """
         reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
             self.disconnect(client, reason)
@@ -210,7 +212,7 @@ class PubSub:
         self._broadcast(messages, done)
 
     def publish_in_background(self, messages: list[bytes]) -> None:
-        """Publishes a script's messages without waiting. It ignores errors, because the script's reply stands."""
+        """Publishes a script's messages without waiting. Errors are ignored, because they cannot change its reply."""
         with suppress(RaftCacheError):
             self._broadcast(messages, lambda _: None)
 
@@ -275,7 +277,7 @@ class PubSub:
         done(result)
 
     def _count_queued(self, size: int) -> None:
-        """Counts `size` more bytes, or fewer if it is negative, as queued and as in flight."""
+        """Adds `size`, which may be negative, to the delivery queue's bytes and to the gateway's bytes in flight."""
         self._queued_bytes += size
         self._env.gateway.in_flight.bytes += size
 
@@ -306,15 +308,17 @@ class PubSub:
         return None
 
     def _has_reader(self, pattern: GlobPattern, subject: tuple[str, bytes]) -> bool:
-        """Returns whether some subscriber of `pattern` may read `subject`: a namespace and key, or "" and a channel."""
+        """Returns whether some subscriber of `pattern` may read `subject`, which is `(namespace, key)` for a keyspace
+        event and `("", channel)` otherwise.
+        """
         subscribers = self._subscribers[PATTERN].get(pattern.glob, {})
         return any(each.access.may_receive(subject[0], subject[1]) for each in subscribers)
 
     def _push_to_subscribers(
         self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
     ) -> Steps:
-        """Sends the message `parts` to the subscribers of the channel or pattern `name` that may read `subject`, its
-        key or channel. It adds their number to `receivers[0]`.
+        """Sends the message `parts` to the subscribers of the channel or pattern `name`, and adds the number of
+        receivers to `receivers[0]`. It skips subscribers that may not read `subject` (see `deliver`).
         """
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):

@@ -32,13 +32,15 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms
 """The interval at which a node asks all nodes which shards they lead."""
 DOWN_AFTER_MS: Final = 3 * POLL_INTERVAL_MS
-"""How long polls must miss the majority before the cluster counts as down. One failed poll proves nothing, because
-this node may have stalled.
+"""The cluster counts as down once polls have reached no majority of the nodes for this long. One failed poll proves
+nothing, because this node may have stalled.
 """
 SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
-"""How long after a change of this node's slots other nodes may still give clients the old ones."""
+"""After this node's slots change, other nodes may still give clients the old slot map for this long."""
 SCAN_CURSORS_MAX: Final = 16_384
-"""The most SCAN cursors of cluster clients that a node remembers, at about 500 bytes each. A running scan has two."""
+"""The most SCAN cursors of cluster clients that a node remembers, at about 500 bytes each. A running scan holds two:
+its current cursor and the previous one.
+"""
 
 
 @dataclass(slots=True)
@@ -54,9 +56,11 @@ class ScanPosition:
 
 
 class ScanCursors:
-    """Remembers the slots with which each SCAN of a cluster client began, so that it covers them even if they move.
+    """Remembers the slots with which each SCAN of a cluster client began, so that the scan covers them even if they
+    move.
 
-    A position takes all 53 bits that clients allow a cursor. So the cursor is a number in this table, as in Kvrocks.
+    The slots do not fit into the cursor: clients allow it 53 bits, and the scan's position takes all of them. So the
+    cursor is only a key into this table, as in Kvrocks.
     """
 
     def __init__(self, now_ms: int) -> None:
@@ -67,7 +71,9 @@ class ScanCursors:
         """The newest cursor. It starts from the time, so that no cursor from before a restart is mistaken for a new one."""
 
     def add(self, user: int, position: ScanPosition) -> int:
-        """Returns a new cursor for `position`. Beyond `SCAN_CURSORS_MAX`, the user with the most loses its oldest."""
+        """Returns a new cursor for `position`. If the table is full, it drops the oldest cursor of the user with the
+        most cursors.
+        """
         if len(self._positions) >= SCAN_CURSORS_MAX:
             self._forget(self._by_user.oldest_of_largest_group())
         self._last += 1
@@ -99,7 +105,8 @@ class TopologyNode:
         self.shards: list[ShardRoute] = []
         """The shards for which this node is listed as the master."""
         self.master: TopologyNode | None = None
-        """The master whose replica this node is listed as. Only a node without shards of its own has one."""
+        """The master under which this node is listed as a replica. Only a node without shards of its own has a master.
+        """
 
     def ranges(self) -> list[tuple[int, int]]:
         """Returns the node's slot ranges in order, as Redis lists them: `(first, last)` with both ends included."""
@@ -120,13 +127,16 @@ class RedisTopology:
         self.members: dict[NodeId, TopologyNode] = {}
         """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
-        """The target of MOVED for each shard that is really led by another node with a cluster port."""
+        """The leader of each shard, as the target of MOVED. It lists only leaders on other nodes with a cluster port.
+        """
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
         self.own_slots = 0
         """The slots for which this node is listed as the master, as a bit mask."""
         self.settled_ns = 0
-        """The monotonic time from which clients learn the current `own_slots` from any node, or 0 if they never changed."""
+        """The monotonic time by which all nodes report the current `own_slots` to clients, or 0 if these slots never
+        changed.
+        """
         self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
@@ -138,7 +148,9 @@ class RedisTopology:
         self._is_agreed = False
         """Whether all other members had the same checksum in the last poll."""
         self._minority_since_ns: int | None = None
-        """The time since which only a minority responds and some shard has no leader among those nodes, or None."""
+        """When the polls became partial, or None if the last poll was not. A poll is partial if no majority of the
+        nodes responds, and some shard has no leader among those that do.
+        """
         self._built_from: tuple[dict[NodeId, TopologyReport], RoutingTable | None] = {}, None
         """The responses and the routing table from which the topology was last built."""
         self._slot_owners: Sequence[ShardId] = ()
@@ -152,7 +164,9 @@ class RedisTopology:
         self._poll_periodically()
 
     def is_down(self) -> bool:
-        """Returns whether polls have missed the majority for `DOWN_AFTER_MS`, so that clients get CLUSTERDOWN."""
+        """Returns whether polls have reached no majority of the nodes for `DOWN_AFTER_MS`. Clients then get
+        CLUSTERDOWN.
+        """
         since_ns = self._minority_since_ns
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 
@@ -161,7 +175,7 @@ class RedisTopology:
         return self._slot_owners is not self._env.gateway.routes.slot_owners()
 
     def is_settled(self) -> bool:
-        """Returns whether all nodes that a cluster client may ask divide the slots among the masters as this one does."""
+        """Returns whether cluster clients get the same map of slots to masters from every node as from this one."""
         is_old_enough = self._env.gateway.clock.monotonic_ns() >= self.settled_ns
         return self._is_agreed and is_old_enough and not (self.is_partial() or self.is_outdated())
 
@@ -232,8 +246,8 @@ class RedisTopology:
         self._is_agreed = checksums <= {self._checksum}
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
-        """Returns the shards that cluster clients are told about, which are normally all `shards`. If database 0 is
-        pinned, one shard stores all their keys, so it is listed alone, as the owner of every slot.
+        """Returns the shards to announce to cluster clients, normally all `shards`. If database 0 is pinned, one shard
+        stores all keys of these clients. Only that shard is then announced, as the owner of every slot.
         """
         namespace = self._databases.number_of(namespace_of_database(0))
         if namespace is None or not is_pinned(namespace):
@@ -245,8 +259,9 @@ class RedisTopology:
 def _assign_roles(
     members: dict[NodeId, TopologyNode], leaders: dict[ShardId, TopologyNode], shards: tuple[ShardRoute, ...]
 ) -> None:
-    """Gives every shard a master among `members`: its leader, or else a stand-in that forwards. A member without shards
-    becomes the replica of a master of whose shards it has a copy.
+    """Gives every shard a master among `members`: its leader if possible, or else another member, which forwards
+    requests. A member that is master of no shard is listed as a replica, under the master of a shard that it
+    replicates.
 
     The result is deterministic, so nodes with the same responses list the same topology.
     """

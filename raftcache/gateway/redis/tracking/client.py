@@ -28,8 +28,8 @@ QUEUED_KEY_BYTES: Final = 128
 MESSAGE_BYTES_MAX: Final = 512 << 10
 """The most memory of the keys of one message. It allows about 4,000 short keys, which take a few milliseconds to send."""
 OWN_VALUES_MAX: Final = 128
-"""The most values of its own SETs that are remembered for a client with the option NOLOOP, which is not told of its
-own writes. A connection has at most as many commands in flight.
+"""The most SET values that are remembered for a client with the option NOLOOP, in order to recognise its own writes. A
+connection has at most as many commands in flight.
 """
 
 
@@ -74,14 +74,14 @@ class TrackingClient:
         self._after_client_command = False
         self._collecting: _Invalidation | None = None
         self._sealed: _Invalidation | None = None
-        """The invalidation message that is sent next, and takes no more keys. If it is redirected to another client,
-        it waits for the replies to this client's commands that began by the time `_sealed_ns`.
+        """The next invalidation message to send, to which no more keys are added. If it is redirected to another
+        client, it waits until this client's commands that began by `_sealed_ns` have their replies.
         """
         self._sealed_ns = 0
         self._retry_scheduled = False
         self._own_values: dict[int, int] = {}
-        """The hash of each value that the client has set and whose change has not been reported yet, by the hash of
-        its key. With the option NOLOOP, the client is not told of these changes.
+        """Maps the hash of a key to the hash of the value that this client has set, until that change is reported. With
+        the option NOLOOP, the client is not told of these changes.
         """
 
     def on_command(self, name: bytes) -> None:
@@ -212,13 +212,17 @@ class TrackingClient:
 
 
 def may_redirect(client: ClientState, *, receiver: ClientState) -> bool:
-    """Returns whether `receiver` has the same user as `client`, or access control is off."""
+    """Returns whether the invalidations of `client` may be redirected to `receiver`. Both must have the same user,
+    unless access control is off.
+    """
     is_same_user = receiver.access.permissions.user_id == client.access.permissions.user_id
     return is_same_user or not client.env.gateway.authorizer.enabled
 
 
 def _push(receiver: ClientState, parts: list[object]) -> None:
-    """Pushes a message to `receiver`, or disconnects it if it is too far behind. Clients then drop their copies."""
+    """Pushes a message to `receiver`, or disconnects it if too many bytes are still unsent. A disconnected client drops
+    its copies.
+    """
     connection = receiver.connection
     if connection.buffered_bytes() > BACKLOG_BYTES_MAX:
         reason = f"a receiver of invalidations is more than {BACKLOG_BYTES_MAX} bytes behind"

@@ -26,12 +26,13 @@ from raftcache.statemachine.operations import CountKeys
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
-"""How long tracked reads wait for the watch of their database to start. That needs one read of each shard, so a longer
-wait means that a shard has no leader, which must not hold up the reads of the others.
+"""How long tracked reads wait for the watch of their database to start. Starting takes only one read of each shard, so
+a longer wait means that a shard has no leader. That shard must not delay the reads of other shards.
 """
 PROBE_INTERVAL_NS: Final = NS_PER_SECOND
-"""How often the node asks a shard whether a tracked database was flushed or, while it cannot watch the database,
-reports again that changes may be missed. It is the default election timeout, after which a silent watch ends too.
+"""How often the node asks a shard whether a tracked database was flushed. While the node cannot watch the database, it
+instead reports at this interval that changes may be missed. The value is the default election timeout, after which a
+silent watch also ends.
 """
 
 
@@ -47,8 +48,8 @@ class DatabaseFeed:
         on_changes: Callable[[str, list[Change]], Steps],
         on_gap: Callable[[str, list[TrackingClient]], Steps],
     ) -> None:
-        """Both callbacks get `namespace`. `on_gap` gets the database's readers when a gap begins, and an empty list
-        while it lasts and when it ends. The feed starts with the first call of `maintain`.
+        """Both callbacks get `namespace` as their first argument. `on_gap` is called with `readers` when a gap begins,
+        and with an empty list during the gap and at its end. The feed starts with the first call of `maintain`.
         """
         self.is_live = False
         """Whether the database is being watched, so that no change from now on is missed without notice."""
@@ -102,7 +103,7 @@ class DatabaseFeed:
             self._databases.refresh(self._namespace, None)
 
     def close(self) -> None:
-        """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started the next."""
+        """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started a new watcher."""
         if self._watcher is not None:
             self._watcher[0].end(self._watcher[1])
 

@@ -12,17 +12,17 @@ from raftcache.clock import NS_PER_MS
 from raftcache.ids import NO_USER, UserId
 
 KEY_BYTES: Final = 704
-"""The bytes that are counted for each key that a user's clients track, besides the key itself and those clients: a
-tuple, a set, a dict, an object and places in tables.
+"""The overhead in bytes that a user is charged for each tracked key. It covers a tuple, a set, a dict, an object and
+table entries. The key's own bytes and its readers are charged separately.
 """
 READER_BYTES: Final = 96
-"""The bytes that are counted for each client that tracks a key: its places in a set and in a dict."""
+"""The bytes charged for each client that tracks a key: one set entry and one dict entry."""
 USERS_PER_EVICTION: Final = 16
-"""How many users are compared, on average, to evict one key from a full tracking table. The key is taken from the
-user who holds the most memory. With more users, several evictions share one search.
+"""A full tracking table evicts keys of the user who holds the most memory. The search for that user is reused for
+several evictions, so that on average at most this many users are compared per evicted key.
 """
 EXPIRY_PERIOD_NS: Final = 100 * NS_PER_MS
-"""The resolution of expiry times. It is one Raft tick, at which leaders remove expired keys too."""
+"""The resolution of expiry times. It equals one Raft tick, which is also how often leaders remove expired keys."""
 
 DatabaseKey = tuple[str, bytes]
 """The name of a Redis database's namespace, and a key in it."""
@@ -40,14 +40,16 @@ class _TrackedKey:
 
 @dataclass(slots=True)
 class _UserKeys:
-    """The keys that one user's clients have read, least recently read first, each with those clients' numbers."""
+    """The keys that one user's clients have read, in LRU order, oldest first. Each key maps to the numbers of the
+    clients that read it.
+    """
 
     readers: OrderedDict[DatabaseKey, set[int]]
     held_bytes: int = 0
 
 
 class TrackingTable:
-    """Maps each key to its readers, which are numbers that stand for the clients that may have cached it."""
+    """Maps each key to its readers. A *reader* is the number of a client that may have cached the key."""
 
     def __init__(self) -> None:
         self.held_bytes = 0
@@ -58,7 +60,8 @@ class TrackingTable:
         self._users: dict[UserId, _UserKeys] = {}
         """The tracked keys of each user, with the clients that have read them. Invariant: each user has a key."""
         self._largest_user: UserId = NO_USER
-        """The user who held the most memory at the last search, which is valid for `_evictions_left` evictions."""
+        """The user who held the most memory at the last search. The next `_evictions_left` evictions reuse this result.
+        """
         self._evictions_left = 0
         self._expiring: dict[int, dict[DatabaseKey, None]] = {}
         """The keys with a TTL, by `_TrackedKey.expiry_period`. Invariant: no period is empty."""
@@ -112,8 +115,8 @@ class TrackingTable:
         return True
 
     def evict(self) -> tuple[DatabaseKey, int]:
-        """Removes one reader of the least recently read key of the user who holds the most memory, and returns the key
-        and the reader. The table must not be empty.
+        """Picks the user who holds the most memory, and removes one reader from that user's least recently read key.
+        Returns `(key, reader)`. The table must not be empty.
         """
         if not self._evictions_left or self._largest_user not in self._users:
             self._largest_user = max(self._users, key=lambda user: self._users[user].held_bytes)

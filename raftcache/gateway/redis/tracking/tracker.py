@@ -29,13 +29,17 @@ from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
-"""The interval at which broken watches of databases are reopened and expired keys are invalidated: one Raft tick."""
+"""How often the tracker reopens the broken change feeds of databases, and invalidates expired keys. It equals one Raft
+tick.
+"""
 START_POLL_SECONDS: Final = 0.005
-"""The interval at which a waiting command checks whether its databases are watched yet, which takes about a round trip.
+"""How often a waiting command checks whether the change feeds of the databases have started. A feed starts in about one
+round trip.
 """
 EARLY_INVALIDATIONS_MAX: Final = 1024
-"""The most invalidations that writes through this node queue directly for other clients in one event-loop iteration.
-They take about 2 ms. The rest follow when the database's watch reports the writes.
+"""The most early invalidations in one event-loop iteration, which take about 2 ms. An invalidation is early if a write
+through this node queues it for another client without waiting for the database's change feed. Beyond the limit, the
+feed delivers them.
 """
 
 
@@ -59,12 +63,12 @@ class Tracker:
         self._feeds: dict[str, DatabaseFeed] = {}
         """The feeds of the databases that some client tracks, by the names of their namespaces."""
         self._checking = False
-        """Whether the timer is running that reopens watches and invalidates expired keys."""
+        """Whether the timer for `_check` is running."""
         self._early_invalidations = 0
         """The invalidations that count against `EARLY_INVALIDATIONS_MAX` in this event-loop iteration."""
 
     def prefix_count(self) -> int:
-        """Returns the sum of the numbers of prefixes of all clients with the option BCAST."""
+        """Returns the total number of prefixes that the clients with the option BCAST have registered."""
         return sum(len(each.options.prefixes) for each in self._broadcasts)
 
     # --- Switching on and off -----------------------------------------------------------------------------------------
@@ -158,15 +162,15 @@ class Tracker:
         return None
 
     def on_blocking_read(self, tracking: TrackingClient, keys: list[bytes]) -> None:
-        """Invalidates the keys of a blocking read that has its reply. They cannot be tracked, because an invalidation
-        does not wait for the reply of a blocking command.
+        """Invalidates the keys of a blocking read once it has its reply. Such keys cannot be tracked, because an
+        invalidation could overtake the reply.
         """
         for name in keys if tracking.tracks_reads() else []:
             tracking.invalidate((tracking.client.namespace, name))
 
     def on_written(self, client: ClientState, commands: list[list[bytes]], replies: list[bytes]) -> None:
-        """Invalidates the keys that the `commands` of any client may have written, before it gets their encoded
-        `replies`. Those are missing if the commands have failed.
+        """Invalidates the keys that `commands` may have written. It is called for every client, tracking or not, before
+        the client gets its encoded `replies`. Failed commands have no replies in that list.
         """
         if client.namespace not in self._feeds:
             return
@@ -241,8 +245,8 @@ class Tracker:
         return None
 
     def _invalidate(self, key: DatabaseKey, change: Change | None) -> Steps:
-        """Invalidates `key` for its readers, and yields after each. A reader with NOLOOP that has made the `change`
-        stays in the table instead, because it may have read the key again since.
+        """Invalidates `key` for its readers, and yields after each. It skips a NOLOOP reader that made the `change`
+        itself. That reader stays in the table, because it may have read the key again since.
         """
         for reader in self.table.readers(key):
             tracking = self._readers.get(reader)
@@ -258,8 +262,8 @@ class Tracker:
             self._readers[reader].invalidate(key)
 
     def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
-        """Invalidates all keys of the `readers` and BCAST clients that may read in `namespace`, because its feed may
-        have missed changes.
+        """Handles a gap in the feed of `namespace`, which may have missed changes. It tells the `readers` and the BCAST
+        clients to drop all cached keys, if they have the right to read in that namespace.
         """
         for tracking in [*readers, *self._broadcasts]:
             if tracking.reader and tracking.readable_in(namespace).ranges:
@@ -309,7 +313,7 @@ class Tracker:
 
 
 def _is_plain_set(command: RedisCommand[Any], arguments: list[bytes]) -> bool:
-    """Returns whether the command is a SET with no other option than EX or PX, whose sender knows the new value."""
+    """Returns whether the command is a SET with no options except EX or PX. Its sender then knows the new value."""
     return command.name == "set" and (
         len(arguments) == 3 or (len(arguments) == 5 and keyword(arguments[3]) in (b"EX", b"PX"))
     )

@@ -33,7 +33,7 @@ def parse_timeout_seconds(argument: bytes) -> int:
 
 
 def parse_negatable(argument: bytes) -> int:
-    """Parses an integer whose negation has 64 bits too, such as the count of SRANDMEMBER. Raises: `CommandError`."""
+    """Parses a 64-bit integer other than -2**63, such as the count of SRANDMEMBER. Raises: `CommandError`."""
     number = parse_integer(argument)
     if number < -INTEGER_MAX:
         raise CommandError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")

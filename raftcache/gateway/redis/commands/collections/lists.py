@@ -110,7 +110,9 @@ def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, 
 
 
 def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
-    """Runs one attempt of BLPOP or BRPOP. Returns the first key that exists with its popped element, or nil."""
+    """Runs one attempt of BLPOP or BRPOP: pops from the first list that exists. Returns its key and the element, or
+    nil.
+    """
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             return [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
@@ -120,7 +122,9 @@ def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Ste
 
 
 def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
-    """Runs LMPOP. Returns the first key that exists with up to `count` popped elements, or nil."""
+    """Runs LMPOP: pops up to `count` elements from the first list that exists. Returns its key and the elements, or
+    nil.
+    """
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
@@ -157,7 +161,11 @@ def _llen(view: SlotView, key: bytes) -> object:
 
 
 def _position_of(index: bytes, length: int) -> int:
-    """Returns the position for `index`, which may be negative, or -1 if it is out of range. Raises: `CommandError`."""
+    """Converts a Redis list index, where negative numbers count from the end, to a position in `[0, length)`. Returns
+    -1 if it is out of range.
+
+    Raises: `CommandError`.
+    """
     number = parse_integer(index)
     return number % length if -length <= number < length else -1
 
@@ -225,7 +233,7 @@ def _is_cheap_to_rebuild(view: SlotView, elements: ElementList, lo: int, hi: int
 
 
 def _rebuild(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: int) -> Generator[None, None, None]:
-    """Replaces `elements`, the list under `key`, by a new one with its positions `[lo, hi)`. The key keeps its TTL."""
+    """Replaces `elements`, the list under `key`, with a copy of its slice `[lo, hi)`. The key keeps its TTL."""
     item, kept = view.get(key), ElementList(view.new_collection(ValueType.LIST))
     assert item is not None, "a list with elements has a key"
     for chunk in elements.chunks(lo, hi):

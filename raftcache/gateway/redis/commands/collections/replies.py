@@ -12,7 +12,7 @@ from raftcache.statemachine.collections.nodes import interleave
 ARRAY: Final = b"*"
 MAP: Final = b"%"
 SET: Final = b"~"
-"""The first byte of a set in RESP3. Like a map, it is an array in RESP2."""
+"""The first byte of a set in RESP3. RESP2 sends sets and maps as arrays."""
 
 
 class ReplyBuilder:
@@ -39,7 +39,7 @@ class ReplyBuilder:
         self.count += len(elements)
 
     def add_pairs(self, firsts: list[Any], seconds: list[Any]) -> None:
-        """Appends pairs, such as members with their scores. Only in a RESP3 array is each pair an array of its own."""
+        """Appends pairs, such as members with their scores. They are nested in a RESP3 array, and otherwise flattened."""
         if self._view.protocol == 3 and self._kind == ARRAY:
             self.add([[first, seconds[at]] for at, first in enumerate(firsts)])
         else:

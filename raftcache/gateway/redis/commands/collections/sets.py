@@ -50,7 +50,7 @@ _Combine = Callable[[list[FieldMap], BlockMemory], Iterator[list[bytes]]]
 
 
 class _MeteredMemory(BlockMemory):
-    """Counts the members that an operation on sets holds against the limits of the commands that `meter` belongs to."""
+    """Charges `meter` for the members that a set operation keeps in memory, so that the commands' memory limits apply."""
 
     def __init__(self, meter: CostMeter) -> None:
         self._meter = meter
@@ -81,7 +81,7 @@ def _set_to_write(view: SlotView, key: bytes) -> FieldMap:
 
 
 def _members_in(chunks: Iterator[Chunk]) -> Iterator[list[bytes]]:
-    """Yields the members in each of the `chunks` of a set, without their empty values."""
+    """Yields the members of each chunk. A set stores its members as fields with empty values, which are dropped."""
     for members, _ in chunks:
         yield members
 
@@ -247,7 +247,7 @@ def _combine_and_store(view: SlotView, destination: bytes, keys: list[bytes], co
 
 
 def _sintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> Steps:
-    """Runs SINTERCARD. Returns the number of members that are in all sets, but no more than a LIMIT other than 0."""
+    """Runs SINTERCARD. Returns the size of the sets' intersection, capped at LIMIT. A LIMIT of 0 means no cap."""
     limit = 0
     while options.accept(b"LIMIT"):
         limit = parse_at_least(options.take(), 0, "ERR LIMIT can't be negative")

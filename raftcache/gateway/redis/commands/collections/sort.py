@@ -37,7 +37,7 @@ from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import is_pinned
 
 ELEMENT_OVERHEAD_BYTES: Final = 140
-"""The memory that an element takes while it is sorted, beyond its bytes and those of its weight."""
+"""The memory that SORT needs for each element, in addition to the element and the weight by which it is ordered."""
 
 LOOKUP_COST_BYTES: Final = 2048
 """The work that SORT counts for each lookup through a BY or GET pattern, in bytes. The lengths of the pattern and the
@@ -106,7 +106,7 @@ def _parse_options(reader: ArgumentReader, may_store: bool) -> Generator[None, N
 
 
 def _sort_keys(key: bytes, reader: ArgumentReader, may_store: bool) -> list[bytes]:
-    """Returns the key that SORT sorts, followed by that of its last STORE if it has one."""
+    """Returns the keys of a SORT command: the source key, and the destination of the last STORE option, if any."""
     return [key, *list(_operands_of(reader, (b"STORE",)))[-1:]]
 
 
@@ -166,10 +166,10 @@ def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[
 
 
 def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, hi: int) -> Iterator[list[bytes]]:
-    """Yields the elements that have the positions `[lo, hi)` once all of `source` is sorted, and empty lists in
-    between, wherever the work may pause. It is a heapsort, because a call of `list.sort` cannot pause.
+    """Sorts `source`, and yields the elements at the positions `[lo, hi)` of the result. It also yields empty lists, so
+    that the caller can pause. It uses heapsort, because `list.sort` cannot pause.
 
-    Raises: `CommandError` if a weight is no number; `BatchTooLarge` if the elements do not fit into the memory.
+    Raises: `CommandError` if a weight is not a number; `BatchTooLarge` if the elements do not fit into memory.
     """
     heap: list[_Weighted] = []
     held_bytes = 0

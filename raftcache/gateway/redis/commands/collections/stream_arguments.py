@@ -63,7 +63,7 @@ def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
 
 
 class AddOptions:
-    """The options of XADD, or of XTRIM, which has only those that trim."""
+    """The options of XADD or XTRIM. XTRIM has only the trimming options."""
 
     def __init__(self, options: ArgumentReader, *, adds: bool) -> None:
         """Reads the options and the id of XADD if `adds`, and otherwise those of XTRIM. Raises: `CommandError`."""

@@ -36,11 +36,13 @@ from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStre
 from raftcache.statemachine.model.results import ValueType
 
 BLOCK_ENTRIES_MAX: Final = 100
-"""Trimming with `~` removes blocks of at most this many entries, as in Redis. So most XADDs change only one end."""
+"""Approximate trimming (`~`) removes whole blocks of at most this many entries, as in Redis. So most XADDs only append,
+and trim nothing.
+"""
 
 BLOCK_BYTES_MAX: Final = 8192
-"""The most quota bytes of a block of entries that trimming with `~` removes. So a block of large entries has fewer than
-`BLOCK_ENTRIES_MAX`.
+"""The maximum size of a block for approximate trimming (`~`), in bytes as quotas count them. So a block of large
+entries has fewer than `BLOCK_ENTRIES_MAX` entries.
 """
 
 
@@ -93,7 +95,9 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
 
 
 def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
-    """Returns how many of the oldest entries `options` remove. With `~` these are whole blocks, or all entries."""
+    """Returns how many of the oldest entries to trim. Approximate trimming (`~`) rounds the count down to whole blocks,
+    unless it removes all entries.
+    """
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)

@@ -26,15 +26,19 @@ SCAN_BYTES_MAX: Final = 4 << 20
 """A SCAN command on a collection returns early once it has read this many bytes of elements, whatever its COUNT is."""
 
 MATCHED_BYTES_MAX: Final = 1 << 24
-"""The most work of matching one element against a pattern: its length times `GlobPattern.match_cost`. That takes at
-most about a tenth of a second.
+"""The limit on the work of matching one element against a pattern. The work is the element's length times
+`GlobPattern.match_cost`. A match within the limit takes at most about 0.1 s.
 """
 
 SORTED_INTEGERS_MAX: Final = 512
-"""The largest set of integers that is returned sorted and scanned at once: Redis' `set-max-intset-entries`."""
+"""A set of up to this many integers is returned sorted, and in a single SSCAN reply. It is Redis'
+`set-max-intset-entries`.
+"""
 
 ORDERED_MEMBERS_MAX: Final = 128
-"""The largest sorted set that is scanned at once and in order: Redis' `zset-max-listpack-entries`."""
+"""ZSCAN returns a sorted set of up to this many members in order, and in a single reply. It is Redis'
+`zset-max-listpack-entries`.
+"""
 
 ORDERED_BYTES_MAX: Final = 128 << 10
 """The most quota bytes of a sorted set that ZSCAN returns whole and in order. `ORDERED_MEMBERS_MAX` members of 64 bytes
@@ -90,8 +94,8 @@ def scan_fields(
 
 
 def _all_in_order(fields: FieldMap) -> Chunk | None:
-    """Returns all fields and values of a collection that Redis scans at once and in order: a small set of integers, or
-    a small sorted set. For any other it returns None.
+    """Returns all fields and values, in order, if the collection is a small set of integers or a small sorted set.
+    Redis scans those in a single reply. Returns None for any other collection.
     """
     collection = fields.collection
     if collection.value_type is ValueType.SET and (integers := _sorted_integers(fields)):
@@ -107,7 +111,9 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:
-    """Returns a set of at most `SORTED_INTEGERS_MAX` integers in numerical order, or [] for any other set."""
+    """Returns the members in numerical order if all are integers and there are at most `SORTED_INTEGERS_MAX`. Otherwise
+    it returns [].
+    """
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:
         for names, _ in members.chunks():

@@ -26,7 +26,7 @@ _HELLO_NOAUTH: Final = (
 
 
 def _auth(client: RedisClient, first: bytes, second: bytes | None) -> object:
-    """Runs AUTH with a password or token, and optionally a user name before it. Without one, the user is `default`."""
+    """Runs `AUTH [user] secret`, where the secret is a password or token. An omitted user means `default`."""
     user, secret = (DEFAULT_USER.encode(), first) if second is None else (first, second)
     return _sign_in(client, user, secret, lambda: "OK")
 

@@ -64,7 +64,9 @@ def check_name_length(name: bytes, limits: LimitsSection) -> None:
 
 
 def check_printable(name: bytes, what: str) -> bytes:
-    """Returns `name`. Raises: `CommandError`, which calls it `what`, unless it is printable ASCII without spaces."""
+    """Returns `name` if it is printable ASCII without spaces. Raises: `CommandError` otherwise; its message begins with
+    the description `what`.
+    """
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
@@ -144,20 +146,20 @@ def _describe_all(clients: list[ClientState], caller: RedisClient) -> Steps:
 
 
 def _parse_type(argument: bytes) -> bytes:
-    """Returns the value of a filter TYPE in upper case. Raises: `CommandError` if Redis has no such type of client."""
+    """Returns the argument of the TYPE filter in upper case. Raises: `CommandError` if Redis has no such client type."""
     if keyword(argument) not in (b"NORMAL", b"PUBSUB", b"MASTER", b"REPLICA", b"SLAVE"):
         raise CommandError(f"ERR Unknown client type '{text(argument)}'")
     return keyword(argument)
 
 
 def _type_of(client: ClientState) -> bytes:
-    """Returns the type under which the filter TYPE finds a client."""
+    """Returns the client's type for the TYPE filter: PUBSUB if it has subscriptions, and otherwise NORMAL."""
     return b"PUBSUB" if client.subscriptions else b"NORMAL"
 
 
 @dataclass(slots=True)
 class _KillFilter:
-    """The conditions of a CLIENT KILL, which a client must all meet. None stands for a condition that was not given."""
+    """The conditions of a CLIENT KILL. A client must meet all of them. A condition that was not given is None."""
 
     id: int | None = None
     type: bytes | None = None
@@ -225,7 +227,9 @@ def _kill_address(client: RedisClient, address: str) -> Steps:
 
 
 def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
-    """Closes the matching connections that `client` may close, its own after the reply. Returns their number."""
+    """Closes the connections that match `wanted` and that `client` may close, and returns their number. If the client's
+    own connection is among them, it is closed after the reply.
+    """
     connected, access, count = client.services.connected, client.access, 0
     for each in list(connected.values()):
         if each.id in connected and _may_interrupt(client, each) and wanted.matches(each):

@@ -127,8 +127,9 @@ def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callab
 
 
 def _parse_memory(value: str) -> int:
-    """Returns the bytes of a `maxmemory` such as `100mb`. Raises: `CommandError` if it is no number with a unit of
-    Redis, or if it has no unit and is so small that one was probably forgotten.
+    """Parses a `maxmemory` value such as `100mb` into bytes.
+
+    Raises: `CommandError` if the value is malformed, or is a bare number so small that its unit was probably forgotten.
     """
     match = re.fullmatch(r"([0-9]+)([a-z]*)", value.lower())
     if match is None or match[2] not in _UNITS:

@@ -45,7 +45,7 @@ def _time(now_ms: int) -> object:
 
 def _wait(client: RedisClient, replicas: int, timeout_ms: int) -> object:
     """Runs WAIT, which replies at once. It returns the number of followers that certainly have every acknowledged
-    write, which is a majority less the leader.
+    write: the size of a majority, minus one for the leader.
     """
     return min([len(shard.replica_nodes) // 2 for shard in client.env.gateway.routes.table().shards], default=0)
 

@@ -223,8 +223,8 @@ def visible_clients(client: RedisClient) -> list[ClientState]:
 
 
 def visible_memory_limit(client: RedisClient) -> tuple[int, str]:
-    """Returns `maxmemory` and `maxmemory-policy` of the client's database, or those of a new database if its user has
-    neither a right in it nor the privilege `monitor`.
+    """Returns `maxmemory` and `maxmemory-policy` of the client's database. A user with neither a right in that database
+    nor the privilege `monitor` gets the defaults for a new database instead.
     """
     is_visible = client.access.may_monitor() or client.access.has_right_in(client.namespace)
     return client.services.databases.memory_limit(client.database if is_visible else None)

@@ -37,7 +37,7 @@ def _visible_entries(client: RedisClient) -> list[SlowCommand]:
 
 
 def _get(client: RedisClient, count: int | None) -> object:
-    """Runs SLOWLOG GET. The deferred reply has the newest entries: 10, as many as the argument says, or all for -1."""
+    """Runs SLOWLOG GET. The deferred reply has the newest `count` entries: 10 by default, and all for -1."""
     count = 10 if count is None else count
     entries = _visible_entries(client)[: None if count < 0 else count]
     return client.env.pacer.deferred_reply(_describe(entries, client.access.permissions.user_id))

@@ -74,9 +74,10 @@ def _check_mode(new: TrackingOptions, *, old: TrackingOptions | None) -> None:
 
 
 def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Returns the sorted prefixes of a client after a BCAST with the prefixes `added`, where none means all keys.
+    """Returns a client's sorted key prefixes after CLIENT TRACKING BCAST adds `added` to `existing`. An empty `added`
+    means all keys.
 
-    Raises: `CommandError` if there are too many, or one begins with another.
+    Raises: `CommandError` if there are too many prefixes, or one prefix begins with another.
     """
     if len(added + existing) > PREFIXES_MAX or sum(map(len, added + existing)) > PREFIXES_BYTES_MAX:
         raise CommandError(f"ERR a client may track {PREFIXES_MAX} prefixes with {PREFIXES_BYTES_MAX} bytes in all")
@@ -95,7 +96,7 @@ def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) ->
 
 
 def _overlapping(prefixes: tuple[bytes, ...]) -> set[bytes]:
-    """Returns those of `prefixes` that begin with another one, or with which another one begins."""
+    """Returns all `prefixes` that overlap with another, such as both `user` and `user:1`."""
     found: set[bytes] = set()
     shorter: bytes | None = None
     # In sorted order, a prefix is directly followed by all that begin with it.

@@ -31,11 +31,13 @@ HELD_MEMBER_BYTES: Final = 200
 """The memory that a member of a result takes besides its own bytes: its objects, and its dict and list entries."""
 
 READ_COST_BYTES: Final = 384
-"""The work, in bytes for `CostMeter.count_scan`, of reading one member of an input set in order. Together with the cost
-of the pages, it lets a command read about 1.5 million members.
+"""The cost of reading one member during a scan of an input set, in the bytes that `CostMeter.count_scan` counts. With
+the cost of the pages added, a command can read about 1.5 million members.
 """
 LOOKUP_COST_BYTES: Final = 6144
-"""The work, in bytes for `CostMeter.count_scan`, of looking up one member in a set, which may decode a whole page."""
+"""The cost of looking up one member in a set, in the bytes that `CostMeter.count_scan` counts. A lookup may decode a
+whole page.
+"""
 
 _LIMITED_BLOCK_MIN: Final = 256
 """The number of members in the first block that ZINTERCARD with a LIMIT tests against the other inputs. Each further
@@ -114,7 +116,7 @@ class _SortedSetCombination:
             self._inputs.sort(key=lambda each: each.members.length())
 
     def _parse_options(self, options: ArgumentReader, allowed: tuple[bytes, ...]) -> Iterator[None]:
-        """Reads the options behind the keys. Raises: `CommandError` for one that this command does not have."""
+        """Reads the options that follow the keys. Raises: `CommandError` for an option that is not `allowed`."""
         weighs = self._operator is not _SetOperator.DIFF
         while options.peek() in allowed:
             if weighs and options.accept(b"WEIGHTS", len(self._inputs)):
@@ -199,8 +201,8 @@ class _SortedSetCombination:
         return scores
 
     def _common_members(self, scores: Scores, other: FieldMap) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yields the members of `scores` that `other` has too, with their stored values there, a few at a time. The
-        caller may remove them from `scores` meanwhile.
+        """Yields chunks of `(member, stored value in other)` for the members that are in both `scores` and `other`. The
+        caller may remove those members from `scores` while it iterates.
         """
         if READ_COST_BYTES * other.length() <= LOOKUP_COST_BYTES * len(scores):
             self._count_work(READ_COST_BYTES * other.length())
@@ -259,7 +261,9 @@ def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> S
 
 
 def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
-    """Empties `scores`, and returns its members ordered by score and then by name. It is a merge sort in steps."""
+    """Empties `scores`, and returns its members ordered by score and then by name. It is a merge sort that yields after
+    each sorted run.
+    """
     runs: list[Iterator[tuple[float, bytes]]] = []
     while scores:
         items = [scores.popitem() for _ in range(min(len(scores), _SORTED_AT_ONCE_MAX))]
@@ -269,7 +273,7 @@ def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
 
 
 def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
-    """Yields `pairs` of a score and a member a few at a time, as a list of members and one of scores."""
+    """Groups `(score, member)` pairs into small chunks, and yields each chunk as `(members, scores)`."""
     while chunk := list(islice(pairs, _CHUNK_MEMBERS)):
         yield [name for _, name in chunk], [score for score, _ in chunk]
 

@@ -34,10 +34,10 @@ REBUILT_PAGES_MIN: Final = 64
 """A sorted set smaller than this many pages is never rebuilt to remove a range, because removing in place is cheap."""
 
 MEMBER_OVERHEAD_BYTES: Final = 32
-"""The bytes that the two trees of a sorted set take for a member, besides one copy of it in each."""
+"""The overhead per member of a sorted set. In addition, each of the set's two trees stores the member itself."""
 
 INSERTION_COST_BYTES: Final = 8192
-"""The work, in bytes for `CostMeter.count_scan`, of adding one member to a new sorted set."""
+"""Adding one member to a new sorted set is charged like scanning this many bytes (`CostMeter.count_scan`)."""
 
 RankFinder = Callable[[SortedSet], tuple[int, int]]
 """A parsed range. It returns the ranks `[lo, hi)` that the range covers in a sorted set, with `lo <= hi`."""
@@ -83,7 +83,7 @@ _RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _
 
 @dataclass(slots=True)
 class _RangeQuery:
-    """The options of ZRANGE or ZRANGESTORE. The name of an older form, such as ZREVRANGE, fixes `by` and `reverse`."""
+    """The options of ZRANGE or ZRANGESTORE. Older commands, such as ZREVRANGE, preset `by` and `reverse`."""
 
     by: bytes | None = None
     """The kind of the range, as a key of `_RANGE_PARSERS`, or None until an option says it."""
@@ -141,7 +141,9 @@ def _zrange(
     by: bytes | None = None,
     reverse: bool | None = None,
 ) -> Steps:
-    """Runs ZRANGE, or an older form whose name fixes `by` and `reverse`. Returns the members of a range in order."""
+    """Runs ZRANGE, or an older command such as ZREVRANGE, which presets `by` and `reverse`. Returns the members of a
+    range in order.
+    """
     query = _RangeQuery(by, reverse)
     find = query.parse(start, stop, options, stores=False)
     chunks = query.chunks(sorted_set_to_read(view, key), find)
@@ -151,7 +153,7 @@ def _zrange(
 def _zrangestore(
     view: SlotView, destination: bytes, key: bytes, start: bytes, stop: bytes, options: ArgumentReader
 ) -> Steps:
-    """Runs ZRANGESTORE, which replaces its first key by a range of its second. Returns the number of members."""
+    """Runs ZRANGESTORE, which overwrites `destination` with a range of `key`. Returns the number of members stored."""
     query = _RangeQuery()
     find = query.parse(start, stop, options, stores=True)
     chunks = query.chunks(sorted_set_to_read(view, key), find)
@@ -199,8 +201,8 @@ def remove_ranks(
 ) -> Iterator[None]:
     """Removes the `ranks` `[lo, hi)` from the sorted set under `key`, and saves it with the keyspace event `event`.
 
-    Each removed member may change a page, and a command may change only so many. So if little is kept of a large set,
-    that is copied to a new collection instead, and the old one is deleted in constant time.
+    Each removed member may change a page, and a command may change only a limited number of pages. So if few members of
+    a large set remain, they are copied to a new collection instead, and the old collection is deleted in constant time.
     """
     (lo, hi), length = ranks, members.length()
     if lo == hi:
@@ -239,7 +241,7 @@ def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -
 
 
 def _chunks_outside(members: SortedSet, ranks: tuple[int, int]) -> Iterator[ScoredChunk]:
-    """Yields the members whose ranks are not among `ranks`, which are `[lo, hi)`, with their scores."""
+    """Yields the members outside the range of ranks `[lo, hi)`, with their scores."""
     yield from members.chunks(0, ranks[0])
     yield from members.chunks(ranks[1], members.length())
 
@@ -255,7 +257,9 @@ def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> I
 
 
 def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
-    """Returns the definition of a form of ZRANGE whose `name` fixes the kind of its range and its direction."""
+    """Returns the definition of an older variant of ZRANGE, such as ZREVRANGE, with a fixed kind of range (`by`) and
+    direction.
+    """
     return RedisCommand(
         name, "readonly", KEY + STRING + STRING + OPTIONS + fixed(by=by) + fixed(reverse=reverse), _zrange
     )
