@@ -73,8 +73,8 @@ def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
 
 
 def host_of(address: str) -> str:
-    """Returns the host of the socket address `host:port`, under which rate limits count a client. That is its IPv4
-    address, or the /64 network of its IPv6 address, because a single machine usually owns that whole network.
+    """Returns the host by which rate limits identify the client at `address` (`host:port`). For IPv4 that is the IP
+    address. For IPv6 it is the /64 network, because a single machine usually owns that whole network.
     """
     host = address.rpartition(":")[0] or address
     if not host.startswith("["):

@@ -28,7 +28,7 @@ CACHED_CERTIFICATES_MAX = 256
 
 @dataclass(slots=True, frozen=True)
 class CertificateUserRule:
-    """The rule by which a node finds the names under which a client's certificate may sign in as a user."""
+    """The rule that maps a client's certificate to the user names under which the client may sign in."""
 
     field: str = "common_name"
     """The field of the certificate that holds the names: `common_name`, `dns`, `uri` or `email`."""
@@ -37,7 +37,7 @@ class CertificateUserRule:
     node_authorities: frozenset[bytes] = frozenset()
     """The distinguished names, in DER form, of the authorities that sign the certificates of nodes."""
     node_names: tuple[str, ...] = ()
-    """The patterns of `tls.node_names`, of which a node's certificate matches one; none means any name."""
+    """The patterns of `tls.node_names`. A node's certificate must match one of them. If empty, any name matches."""
 
     def names_of(self, certificate: bytes | None) -> tuple[str, ...]:
         """Returns the names under which the verified `certificate` (DER) may sign in. There are none if it is missing

@@ -80,8 +80,8 @@ class ClientPortTls:
         return bool(self.client_authorities) and self.client_auth != "off"
 
     def certificate_names(self, connection: ssl.SSLObject) -> tuple[str, ...]:
-        """Returns the names under which the client of an established TLS `connection` may sign in by its certificate.
-        There are none if it has presented none, or a node's.
+        """Returns the sign-in names in the client certificate of an established TLS `connection`. The result is empty
+        if the client presented no certificate, or a node's certificate.
         """
         return self.user_rule.names_of(connection.getpeercert(binary_form=True))
 

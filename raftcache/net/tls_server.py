@@ -31,15 +31,15 @@ from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 
 DEFER_ACCEPT_SECONDS = 10
-"""About how long the kernel holds back a new connection that has sent nothing (TCP_DEFER_ACCEPT), so that it does not
-delay those that have.
+"""About how long the kernel holds back a new connection that has sent nothing (TCP_DEFER_ACCEPT), so that silent
+connections do not delay the others.
 """
 CONTENDED_HANDSHAKE_SECONDS = 1.0
 """How long a TLS handshake may take while other connections wait to start theirs. It normally takes one round trip (RFC
 8446 §2) and a few ms of CPU time on each side.
 """
 WAITING_MAX = 16
-"""The default for the most accepted connections whose handshake has not begun. Each holds one file descriptor."""
+"""The default limit on accepted connections that wait for their handshake. Each holds one file descriptor."""
 ACCEPTS_PER_ITERATION = 128
 """The most connections accepted in one event loop iteration. It far exceeds `HANDSHAKES_PER_ITERATION`, so that the
 kernel's queue empties even if connections arrive faster than handshakes end.
@@ -144,12 +144,12 @@ class TlsServer:
         waiting_max: int = WAITING_MAX,
         descriptors_max: int = 1 << 30,
     ) -> None:
-        """Starts accepting TLS connections on `sockets`. `make` creates the asyncio protocol of each, and `on_refused`
-        learns of failed handshakes. At most `handshakes_max` run at once, each for up to `handshake_seconds` and with
-        two file descriptors.
+        """Starts accepting TLS connections on `sockets`. `make` creates each connection's asyncio protocol, and
+        `on_refused` is called for failed handshakes. At most `handshakes_max` handshakes run at once. Each holds two
+        file descriptors, and may take `handshake_seconds`.
 
-        Up to `waiting_max` further connections wait. Their number grows beyond `WAITING_MAX` only while new file
-        descriptors have numbers below `descriptors_max`.
+        Up to `waiting_max` further connections wait. That limit falls to `WAITING_MAX` while new file descriptors are
+        numbered `descriptors_max` or higher.
         """
         self.context = context
         self._sockets = sockets
@@ -285,12 +285,12 @@ class TlsServer:
             self._schedule_handshakes()
 
     def _make_room(self, host: str, counts: Counter[str]) -> None:
-        """Cancels handshakes to make room for one from `host`. `counts` maps each host to its number of running
-        handshakes.
+        """Cancels running handshakes to make room for a new one from `host`. `counts` maps each host to its number of
+        running handshakes.
 
-        It cancels all failed handshakes, and the slow ones of hosts with a higher count than `host`. For hosts with an
-        equal count it cancels only one, and only if no handshake has ended for a while. Otherwise each new connection
-        of a busy client would cancel its previous one.
+        It cancels all failed handshakes, and the slow handshakes of hosts with a higher count than `host`. Among hosts
+        with an equal count it cancels at most one slow handshake, and only if none has ended for a while. Without this
+        limit, each new connection of a busy client would cancel that client's previous handshake.
         """
         now = self._loop.time()
         for task, pending in self._handshakes.items():

@@ -504,8 +504,9 @@ class Http2Connection:
 
 
 def check_content_length(stream: Http2Stream, received: int, ended: bool) -> None:
-    """Subtracts `received` bytes from what the stream's `content-length` still announces. Raises: `StreamViolation` if
-    the body is too long, or has ended too short (RFC 9113 §8.1.1).
+    """Counts `received` bytes of the body against the stream's `content-length`.
+
+    Raises: `StreamViolation` if the body is too long, or has ended too short (RFC 9113 §8.1.1).
     """
     assert stream.length_left is not None, f"stream {stream.id} has no content-length"
     stream.length_left -= received

@@ -34,8 +34,8 @@ class FloodLimit:
 
 
 RESETS: Final = FloodLimit("cancelled or faulty streams", burst=2_000, per_second=100, per_finished=1)
-"""The limit on stream resets. A client that goes away cancels all its streams, at most `streams_max`, and some clients
-cancel every other call.
+"""The limit on stream resets. The burst lets a departing client cancel all its streams, at most `streams_max`. Each
+completed call earns a token, because some clients cancel every second call.
 """
 CONTROL: Final = FloodLimit("PING, PRIORITY, empty and unknown frames", burst=1_000, per_second=50, per_finished=2)
 """The limit on PING, PRIORITY, empty and unknown frames. grpc-core and grpc-go ping with every other burst of data, to
@@ -46,8 +46,8 @@ SETTINGS: Final = FloodLimit("SETTINGS", burst=100, per_second=1, per_finished=0
 some send more as their window grows.
 """
 WINDOWS: Final = FloodLimit("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_finished=8)
-"""The limit on WINDOW_UPDATE frames. The most eager clients (Node's) send two for each frame they receive, so each 16
-KiB sent earns as many tokens as a call.
+"""The limit on WINDOW_UPDATE frames. The most eager clients (Node.js) send two for each frame they receive. So every 16
+KiB of sent data earns as many tokens as a completed call.
 """
 
 

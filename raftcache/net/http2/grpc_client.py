@@ -63,10 +63,10 @@ def build_request_headers(
 
 
 def timeout_ms(seconds: float) -> int:
-    """Converts a call's timeout to the milliseconds to send as `grpc-timeout`.
+    """Converts a call's timeout to the milliseconds to send as `grpc-timeout`, rounding up.
 
-    It rounds up, above one second to 10 ms, so that calls with similar timeouts have identical, cacheable headers. The
-    client enforces the exact deadline itself.
+    Above one second it rounds to a multiple of 10 ms, so that calls with similar timeouts have identical, cacheable
+    headers. The client enforces the exact deadline itself.
     """
     ms = int(seconds * _MS_PER_SECOND) + 1
     if ms > _COARSE_ABOVE_MS:
@@ -79,7 +79,7 @@ class ResponseHead:
     """The parsed headers of a gRPC response. Identical header lists share one object."""
 
     error_status: ErrorStatus | None
-    """The error with which the call fails because the headers are not those of a readable gRPC response, or None."""
+    """The call's error if the headers show that the response is not gRPC or cannot be decoded. Otherwise None."""
     gzip: bool
 
 

@@ -87,8 +87,8 @@ OK_RESPONSE: Final = ResponseTemplate(RESPONSE_HEAD, OK_TRAILERS)
 
 _RESERVED: Final = (b":", b"grpc-")
 _TRANSPORT: Final = frozenset({b"content-type", b"te"})
-"""The headers that belong to the gRPC protocol and are not the caller's metadata, besides those that begin with a
-prefix in `_RESERVED`.
+"""Headers of the gRPC protocol itself. They are left out of the caller's metadata, as are headers with a prefix in
+`_RESERVED`.
 """
 
 
@@ -122,7 +122,9 @@ class MessageTooLarge(WireError):
 
 @dataclass(slots=True, eq=False)
 class RequestHead:
-    """The parsed headers of a gRPC request, without its timeout. Requests that differ only in that share one object."""
+    """The parsed headers of a gRPC request. The timeout is left out, so that requests with different timeouts can share
+    one object.
+    """
 
     method: str
     gzip: bool

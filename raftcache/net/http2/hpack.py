@@ -79,17 +79,17 @@ class HeaderList:
         self.too_large = too_large
         """Whether the list exceeded the size limit. `fields` then holds only the headers that fitted."""
         self.error: str | None = None
-        """The cached result of validation: None before it, "" for valid headers, and else what is wrong. The HTTP/2
-        connection sets it.
+        """The cached result of validation: None if not yet validated, "" if valid, and otherwise the error message. The
+        HTTP/2 connection sets it.
         """
         self.content_length: int | None = None
         """The value of the `content-length` header, or None if there is none. Validation sets it."""
         self.parsed: Any = None
-        """A slot in which the gRPC layer caches what it parsed from these headers. The HTTP/2 layer does not use it."""
+        """The gRPC layer's cache of what it parsed from these headers. The HTTP/2 layer does not use it."""
 
 
 class TableEntry:
-    """One header as HPACK sees it, with the bytes that it counts in a table and in a header list."""
+    """One header, with the `size` that counts towards the limits of the HPACK table and of a header list."""
 
     __slots__ = ("name", "size", "timeout_ns", "value")
 
@@ -105,7 +105,7 @@ _STATIC_ENTRIES: Final = [TableEntry(name, value) for name, value in STATIC_TABL
 
 
 class _RecentList:
-    """A header list that was decoded recently, with the entries by which an equal one is recognised."""
+    """A recently decoded header list with its table entries. A later block with the same headers reuses the list."""
 
     __slots__ = ("entries", "headers")
 
@@ -260,8 +260,8 @@ class HpackDecoder:
         return block[position] == encoded[0] and block[position : position + len(encoded)] == encoded
 
     def _header_list(self, entries: list[TableEntry], size: int) -> HeaderList:
-        """Returns the header list that consists of `entries`: the object of an equal recent list, or else a new one.
-        `size` is the bytes of the whole list, including headers that exceeded the limit.
+        """Returns a `HeaderList` of `entries`, reusing an equal recent list if there is one. `size` is the bytes of the
+        whole list, including headers that exceeded the limit.
         """
         too_large = size > self._fields_bytes_max
         may_cache = not too_large and size <= _CACHED_LIST_BYTES_MAX

@@ -43,8 +43,8 @@ class Http2Stream:
         for it, because requests share that list.
         """
         self.length_left: int | None = None
-        """The bytes of DATA that the peer's `content-length` still announces, or None without that header, as is usual
-        in gRPC.
+        """The bytes of DATA still to come according to the peer's `content-length`. It is None without that header, as
+        is usual in gRPC.
         """
         self.local_ended = False
         self.queue: deque[bytes | memoryview] | None = None
@@ -56,7 +56,7 @@ class Http2Stream:
         self.chunks_taken = 0
         """How many chunks of `send_data` were sent completely since the layer above last reset this count."""
         self.call: Any = None
-        """A slot for the gRPC call that uses this stream. The HTTP/2 layer does not look at it."""
+        """The gRPC call that uses this stream. The HTTP/2 layer does not look at it."""
 
 
 @dataclass(slots=True)
