@@ -32,14 +32,16 @@ within this time, well inside the promised 2 s.
 RETRY_EVERY_NS: Final = 200 * NS_PER_MS
 """How often a node tries to read the catalog while it refuses or holds requests."""
 UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND
-"""After how long without a successful read of the catalog a node reports its users as unconfirmed. An election takes less."""
+"""A node reports its users as unconfirmed after this long without a successful read of the catalog. It is longer than
+an election takes.
+"""
 PAUSE_NS: Final = NS_PER_SECOND
-"""The gap between two ticks from which the process counts as having been paused. A change of users waits longer than
-that for a silent node.
+"""If this much time passes between two ticks, the process counts as having been paused. A change of users waits longer
+than this for a node that does not respond.
 """
 HOLD_TICKS_MAX: Final = 30
-"""How many ticks (3 s) requests wait for the catalog to confirm the users after the process was paused. Then the node
-goes on as one that is cut off.
+"""After the process was paused, requests wait at most this many ticks (3 s) for the catalog to confirm the users. Then
+the node behaves like any node that cannot reach the catalog.
 """
 START_WAIT_SECONDS: Final = 5.0
 """How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients

@@ -98,8 +98,8 @@ ROUNDS_PER_TURN_MAX = 4
 commit and apply; further work waits until the event loop has done I/O.
 """
 UNAPPLIED_BYTES_MAX = 8 << 20
-"""While all replicas together hold this many bytes of entries to apply, none reads more from the log. After a start,
-each of a thousand replicas may have megabytes to replay.
+"""The most bytes of unapplied entries that a node's replicas hold together before they stop reading the log. After a
+start, each of a thousand replicas may have megabytes to replay.
 """
 
 
@@ -426,8 +426,8 @@ class Engine:
         return ready
 
     def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
-        """Applies one replica's committed entries, and serves up to `read_bytes_max` of its reads. Returns False if it
-        had such work, and the turn's budget was used up before it could begin.
+        """Applies one replica's committed entries, and serves up to `read_bytes_max` of its reads. Returns False if the
+        turn's budget was used up before the replica's waiting entries or reads could begin.
         """
         if not self.registry.is_running(replica):
             return True

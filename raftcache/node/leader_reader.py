@@ -30,13 +30,15 @@ from raftcache.storage.state.engine import StateLost
 
 
 class LeaderReader:
-    """Reads a local leader's keys during one term and as of one time. The state may advance between the reads."""
+    """Reads the keys of a shard that this node leads. All reads happen in one term, and check expiry against the same
+    time. The shard may apply entries between the reads.
+    """
 
     def __init__(self, engine: Engine, shard: ShardId, now_ns: int) -> None:
-        """The reads judge expiry as of the monotonic time `now_ns`.
+        """Creates a reader that checks expiry as of the monotonic time `now_ns`.
 
-        Raises: `Unavailable` unless the replica leads, and has agreed the time with its voters. It has then also
-        applied all entries of earlier terms.
+        Raises: `Unavailable` unless the replica leads, and has synchronized its shard time with its voters. Such a
+        leader has also applied all entries of earlier terms.
         """
         replica = engine.local(shard)
         machine = None if replica is None else replica.machine
@@ -52,14 +54,14 @@ class LeaderReader:
         self.revision: int = machine.revision
         """The shard's revision before the first read."""
         self.is_snapshot = True
-        """Whether all reads so far saw the same state, and none has hidden a key whose expiry the log has not reached
-        yet.
+        """Whether all reads so far saw the same applied state. It also becomes False if a read treats a key as expired
+        before the log has reached the key's expiry time.
         """
         self._index = -1
         """The applied index at the last read, or -1 before the first."""
         self._pauses = 0
-        """How often the state machine had paused within its partly applied entry at the last read; 0 between entries.
-        A change means that more of that entry was applied.
+        """The value of `StateMachine.pauses` at the last read. It counts the pauses within a partly applied entry, and
+        is 0 between entries. A change means that more of that entry was applied.
         """
         self._unchanged: KeyEntry | None = None
         """The collection that `page` last found unchanged, to save a check per page. Any apply resets it to None."""

@@ -90,8 +90,8 @@ class NamespaceSync:
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
 
     def tick(self) -> None:
-        """Proposes the list to shards that still lack it, answers and repeats requests for its adoption, and ends
-        overdue waits and suspensions.
+        """Proposes the list to the shards that still lack it. It also answers and resends `ADOPT_NAMESPACES` requests,
+        ends waits that have timed out, and resumes namespaces that have been suspended for too long.
         """
         if self._registry.metadata.namespaces.epoch:
             self._update_leaders(self._registry.to_visit())
@@ -134,8 +134,8 @@ class NamespaceSync:
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
-        """Ends one proposal of the list. Once none is in flight, it proposes the list to the shards that still lack it.
-        After an error, that waits for the next tick.
+        """Handles the outcome of a proposal. If it succeeded and no other is in flight, this proposes the list to the
+        shards that still lack it. After an error, the next tick does so.
         """
         self._proposing.discard(replica)
         if isinstance(outcome, InternalResult) and not self._proposing:
@@ -189,10 +189,10 @@ class NamespaceSync:
     def await_adoption(
         self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_nodes: bool = False
     ) -> None:
-        """Waits until the shards of the namespaces `numbers` have the list of `epoch` or a later one. With `by_nodes`,
-        it also waits for the nodes that respond.
+        """Calls `done` once the shards of the namespaces `numbers` have adopted the list of `epoch`, or a later list.
 
-        `done` gets the state of the suspended namespaces in those shards, or `Unavailable` at the deadline.
+        With `by_nodes`, every node that responds must have the list too. `done` gets the state of the suspended
+        namespaces in those shards, or `Unavailable` at the deadline.
         """
         nodes = set(self._registry.metadata.nodes if by_nodes else ())
         wait = _AdoptionWait(epoch, numbers, deadline_ns, done, nodes)
@@ -243,7 +243,7 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:
-    """Returns whether `listed` gives a sharded namespace other limits than the shard knows."""
+    """Returns whether `listed` changes the limits that this shard has stored for any sharded namespace."""
     shares = machine.namespaces.shares
     return any(
         each.limits() != shares[each.number].namespace.limits()
@@ -253,7 +253,7 @@ def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool
 
 
 def _next_allocation(listed: NamespaceList, machine: StateMachine) -> QuotaAllocation:
-    """Returns the allocation that gives the shard the namespaces `listed`, and moves no quota between shards."""
+    """Returns a quota allocation that updates the shard's namespaces to `listed`, without moving quota between shards."""
 
     def share_of(namespace: Namespace) -> QuotaShare:
         if is_pinned(namespace.number):

@@ -44,5 +44,7 @@ class NamespaceUpdater:
         )
 
     def await_adoption(self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted) -> None:
-        """Waits for the shards to have the list of `epoch`; see `NamespaceSync.await_adoption`."""
+        """Calls `done` once the shards of the namespaces `numbers` have the namespace list of `epoch` or later; see
+        `NamespaceSync.await_adoption`.
+        """
         self._node.require_engine().namespace_sync.await_adoption(epoch, numbers, deadline_ns, done)

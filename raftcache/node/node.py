@@ -50,7 +50,7 @@ from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
 
 REQUIRE_FEATURE_LEVEL: Final = Rpc(10, int, None, timeout_ms=1500)
-"""The RPC that makes the receiver record durably that no release below this feature level may start on its data again."""
+"""The RPC that durably bars releases below the given feature level from the receiver's data directory."""
 
 
 class NodeFiles(Protocol):
@@ -322,9 +322,9 @@ class Node:
         step()
 
     def init_steps(self, plan: ClusterMetadata) -> Generator[None, None, None]:
-        """Makes this node a first member of the new cluster whose initial metadata is `plan`. It is a generator.
+        """Makes this node a founding member of the new cluster whose initial metadata is `plan`, step by step.
 
-        The first steps create one replica each, and commit the node to nothing. Until the step after those, the caller
+        The first steps create one replica each, and the next step makes the node a member. Before that step, the caller
         may abort by throwing an exception into the generator.
 
         Raises: `PreconditionFailed` if the node belongs to another cluster; `InvalidRequest` if it is not in the plan;
@@ -356,8 +356,8 @@ class Node:
             self._init_running = False
 
     def _on_join(self, payload: bytes) -> None:
-        """Joins the existing cluster whose metadata is in the request, without replicas. A member of that cluster only
-        adopts the metadata.
+        """Joins the existing cluster whose metadata is in `payload`. The node starts without replicas. If it is already
+        a member, it only adopts the metadata.
 
         Raises: `PreconditionFailed` if the node belongs to another cluster; `InvalidRequest` if the metadata does not
         list it; `Unavailable` during an `init`.

@@ -38,7 +38,8 @@ class LeaderStatus(Struct, kw_only=True):
     change_waits_for: str
     """What the shard's membership change is waiting for, or "" if there is none."""
     repair_waits_for: str
-    """If the Raft group has other members than the cluster metadata lists, what its repair is waiting for; otherwise ""."""
+    """What the repair of the Raft group's membership is waiting for, or "" if the members match the cluster metadata.
+    """
     diverged: list[ReplicaId]
     """The replicas whose states differ while no majority decides which one is right."""
 
@@ -97,9 +98,9 @@ class ProcessFindings(Struct):
     """The problems and notices that a node's process finds in itself, such as an expired certificate."""
 
     problems: dict[str, str] = {}
-    """The message of each problem, with its finding code. A problem makes the cluster unhealthy."""
+    """Maps the message of each problem to its finding code. A problem makes the cluster unhealthy."""
     notices: dict[str, str] = {}
-    """The message of each notice, with its finding code. A notice leaves the cluster healthy."""
+    """Maps the message of each notice to its finding code. A notice leaves the cluster healthy."""
     since_ms: dict[str, int] = {}
     """The wall-clock time at which the node first saw each condition, by `code` or by `code/shard` or `code/node`."""
 
@@ -117,7 +118,7 @@ class NodeStatus(Struct, kw_only=True):
     free_bytes: int
     """The bytes that the node can store before it refuses writes."""
     memory_short: bool
-    """Whether the node has used four fifths of the memory that it may use before it refuses writes."""
+    """Whether the node's memory use has passed 80 % of the level at which it refuses writes."""
     cpu_percent: int
     """The recent CPU use of the node's process, in per cent of one core."""
     write_refusal: str
@@ -133,7 +134,7 @@ class NodeStatus(Struct, kw_only=True):
     log_latency_ms: int
     """How long a write to the node's log takes now."""
     advertised_log_latency_ms: int
-    """The latency of its log that the node tells its peers, by which they decide on leader transfers."""
+    """The log write latency that the node reports to its peers. They use it to decide on leader transfers."""
     outpaced_latency_ms: int
     """The usual latency of the node's log if it gives up leaderships to nodes with faster disks; otherwise 0."""
     refused_peers: dict[NodeId, str]
@@ -239,7 +240,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
 
 
 def _pinned_bytes(replica: Replica) -> dict[int, int]:
-    """Returns the bytes that the replica holds of each pinned namespace that has keys there, by its number."""
+    """Returns the replica's bytes in each pinned namespace, by namespace number. Empty namespaces are left out."""
     if replica.machine is None:
         return {}
     table = replica.machine.namespaces

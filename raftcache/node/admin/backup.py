@@ -138,8 +138,10 @@ class BackupAdmin:
         return replace(table, enabled=table.enabled or always_enabled)
 
     async def report(self, *, age_ms: int | None, interval_ms: int | None) -> None:
-        """Records in the cluster metadata that a backup has succeeded which began `age_ms` ago, and that one is
-        expected every `interval_ms` (0 means never). None leaves either as it is.
+        """Updates the backup status in the cluster metadata.
+
+        `age_ms` says how long ago a successful backup began. `interval_ms` says how often backups are expected; 0 means
+        never. An argument of None leaves its part of the status unchanged.
 
         Raises: `InvalidRequest` for a bad interval; `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """
@@ -236,8 +238,8 @@ class BackupAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     async def restore(self, backup: int, namespace: str | int, keys: list[SavedKey]) -> None:
-        """Writes a batch of a backup's keys into the namespace with the name `namespace`. A number names an internal
-        namespace instead, such as that of the fencing tokens.
+        """Writes a batch of a backup's keys. `namespace` is either a namespace's name, or the number of an internal
+        namespace, such as that of the fencing tokens.
 
         Raises: `PreconditionFailed` if the restore of this backup is not in progress; `InvalidRequest`; any error of a
         write.

@@ -30,11 +30,13 @@ from raftcache.shard.raft_groups.bootstrap import session_limits
 from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, INIT_NODE
 
 INIT_SHARD_TIMEOUT_NS = 500 * NS_PER_MS
-"""The time per shard that is added to the timeout of `init`. A replica takes a dozen syncs; 150 ms were seen on a slow,
-shared disk.
+"""The time per shard that is added to the timeout of `init`. Creating a replica needs a dozen syncs, which took 150 ms
+on a slow, shared disk.
 """
 INITS_AT_ONCE_MAX = 48
-"""The most nodes that `init` makes members at once. Each takes a separate connection, of at most 64."""
+"""The most nodes that `init` initializes at once. Each needs its own connection, and the transport allows 64
+(`ONE_SHOT_LINKS_MAX`).
+"""
 
 
 @dataclass(slots=True, frozen=True)

@@ -117,8 +117,8 @@ class ClusterAdmin:
         return info
 
     def locate(self, key: bytes, namespace: str = "") -> tuple[Slot, ShardId]:
-        """Returns the slot of a key in the named or else the default namespace, and the shard that owns the slot, by
-        this node's copy of the cluster metadata. Raises: `NamespaceNotFound`.
+        """Returns the slot of `key` and the shard that owns it, according to this node's copy of the cluster metadata.
+        An empty `namespace` means the default one. Raises: `NamespaceNotFound`.
         """
         engine = self._node.require_engine()
         slot = slot_in(engine.metadata.namespaces.named(namespace or DEFAULT_NAME).number, key)
@@ -383,7 +383,9 @@ class ClusterAdmin:
 
 
 def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
-    """Raises `PreconditionFailed` if a `replaced` node is up and holds replicas: it may be named by mistake."""
+    """Raises `PreconditionFailed` if a `replaced` node is up and holds replicas, because the operator may have named
+    the wrong node.
+    """
     for node in info.nodes:
         if node.node in replaced and node.alive and node.replicas:
             down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"
@@ -394,8 +396,8 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Returns the metadata with `spec` applied, which cancels the addition of a replica. `checked` is the change that
-    `spec` stood for when the caller checked it.
+    """Applies `spec`, which cancels the addition of a replica, and returns the new metadata. `checked` is the change
+    that `spec` produced when the caller validated it.
 
     Raises: `PreconditionFailed` if the shard has changed meanwhile, so that `spec` would now remove a voter.
     """
@@ -409,8 +411,8 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Submits a replica change, and begins it in the same write if it can. Older replica changes advance first, so that
-    the new one does not overtake them.
+    """Returns `metadata` with a new job for the replica change `spec`, already started if possible. Older replica
+    changes advance first, so that the new one does not overtake them.
     """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():

@@ -25,7 +25,9 @@ STEP_SHARDS: Final = 100
 """The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
 
 _REPORTED_FIELDS: Final = ({each.name for each in fields(NodeInfo)} & set(NodeStatus.__struct_fields__)) - {"replicas"}
-"""The fields that `NodeInfo` takes by name from a node's report. Its `replicas` is a count, and the report's a list."""
+"""The fields that are copied from `NodeStatus` to `NodeInfo`. `replicas` is left out, because it is a list in
+`NodeStatus` and a count in `NodeInfo`.
+"""
 
 
 def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, now_ms: int) -> Iterator[None]:
@@ -150,8 +152,8 @@ def _mark_broken_links(shard: ShardInfo, statuses: NodeStatuses) -> None:
 def _tolerance(
     voters: set[ReplicaId], replicas: list[ReplicaInfo], statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> int:
-    """Returns how many of the `voters` may fail, whichever they are, so that one of the rest can still lead and commit.
-    It is negative if none can now.
+    """Returns how many failures of `voters` the shard survives in the worst case. It survives if a remaining voter can
+    lead and commit. The result is negative if no voter can do so now.
     """
     up = {each.replica: each for each in replicas if each.replicates and each.replica in voters}
     # A replica without its log or its state votes, but cannot lead. One that is verifying its state will be able to:
@@ -184,8 +186,8 @@ def _tolerance(
 def _membership(placed: ReplicaMetadata, shard: ShardMetadata, report: ReplicaStatus | None) -> str:
     """Returns `voter`, `learner`, `joining` or `leaving` for a replica of the shard.
 
-    The Raft configuration in `report` decides. The cluster metadata does if there is no report, or if the reporting
-    replica knows no members, as after it has lost its state.
+    It uses the Raft configuration in `report`. It falls back to the cluster metadata if the report is missing or lists
+    no members, as after the reporting replica has lost its state.
     """
     if isinstance(shard.change, (ReplicaChange, ReplicaCountChange)) and shard.change.removes(placed.replica):
         return "leaving"

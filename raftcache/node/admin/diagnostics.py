@@ -23,7 +23,7 @@ class DiagnosticsAdmin:
         self._peers = PeerClient(node)
 
     async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
-        """Returns the newest events that match `wanted`, oldest first, and the names of the silent nodes."""
+        """Returns the newest events that match `wanted`, oldest first, and the names of the nodes that did not respond."""
         metadata = self._node.require_engine().metadata
         sources = self._sources(metadata)
         responses = await self._peers.call_all(sources, LIST_EVENTS, wanted)

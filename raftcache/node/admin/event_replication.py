@@ -24,8 +24,8 @@ from raftcache.telemetry.journal import EventJournal, newest_lines
 EVENT_PEERS_MIN = 3
 """The minimum number of nodes that keep copies of all events, if the cluster has that many."""
 PAGE_BYTES = LINE_BYTES_MAX
-"""The most bytes of events that one request copies to another node. That is some 150 events, so a whole journal takes
-half a minute.
+"""The most bytes of events that one request copies to another node. That is about 150 events, so copying a whole event
+journal takes half a minute.
 """
 
 LIST_EVENTS = Rpc(76, EventFilter, list[str], timeout_ms=1500)
@@ -54,7 +54,7 @@ class _EventPeerProgress:
     stored: set[str] = field(default_factory=set)
     """The event lines that the event peer has confirmed."""
     version: int = 0
-    """The version of this node's journal at which the event peer last had all its events."""
+    """The last version of this node's journal that the event peer has stored completely."""
     in_flight: bool = False
 
 

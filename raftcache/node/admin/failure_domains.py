@@ -25,8 +25,10 @@ def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for each zone, rack or host whose failure would cost a shard with several voters its quorum,
-    unless it is the only one of its kind. A shard is named only for its widest such domain.
+    """Yields a notice for each zone, rack or host whose failure would leave a shard without a quorum.
+
+    Shards with one voter are ignored, and so is a cluster's only zone, rack or host. A shard is reported only at the
+    widest level that endangers it.
     """
     exposed: dict[str, list[ShardId]] = {}
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
@@ -52,8 +54,8 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def replica_count_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields notices if there are too few hosts or zones for the replica count, and if shards lack replicas that no job
-    is adding.
+    """Yields a notice if there are too few hosts or zones for the replica count. Yields another if shards lack replicas
+    and no job is adding them.
     """
     if shortage := domain_shortage(metadata):
         yield shortage

@@ -78,8 +78,8 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
 
 
 def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
-    """Returns the wall-clock time in milliseconds at which one of `witnesses` first saw one of the problems `keys`,
-    such as `no_leader/3`, or 0. The earliest counts, because a node that has restarted saw only the end.
+    """Returns the earliest wall-clock time, in milliseconds, at which a node in `witnesses` saw a problem in `keys`,
+    such as `no_leader/3`, or 0. It takes the earliest because a restarted node has forgotten when the problem began.
     """
     times = [each.findings.since_ms[key] for each in witnesses for key in keys if key in each.findings.since_ms]
     return min(times, default=0)
@@ -284,8 +284,8 @@ def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[N
 def _pinned_findings(
     metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> Iterator[Finding]:
-    """Yields a notice for each pinned namespace that nears the disk space or memory of a node, and for each shard whose
-    pinned namespaces near the CPU of its leader. More nodes would not help, because such a namespace lies in one shard.
+    """Yields notices for pinned namespaces that are close to using up a node's disk space or memory, or their leader's
+    CPU. More nodes would not help, because a pinned namespace lies in one shard.
     """
     pinned = [each for each in metadata.namespaces.by_name.values() if is_pinned(each.number)]
     if not pinned:
@@ -313,8 +313,10 @@ def _pinned_findings(
 
 
 def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
-    """Yields a notice for each pinned namespace that makes up a quarter or more of one node's data, if the node is
-    short of memory, or its disk would not let the namespace grow by half. `names` has the pinned namespaces by number.
+    """Yields a notice for each large pinned namespace that is outgrowing `node`: the node is short of memory, or lacks
+    the disk space for the namespace to grow by half.
+
+    Large means at least a quarter of the node's data. `names` maps the numbers of pinned namespaces to their names.
     """
     stored = sum([replica.state_bytes for replica in status.replicas])
     for replica in status.replicas:

@@ -107,10 +107,10 @@ class JobAdmin:
     async def split(
         self, shard: ShardId, origin: JobOrigin, *, at: Slot | None = None, by_load: bool = False, dry_run: bool = False
     ) -> tuple[Slot, SubmitResult]:
-        """Submits the job that splits a shard into two, and returns the first slot of the second half with the result.
+        """Submits the job that splits a shard into two. Returns `(first slot of the second child, result)`.
 
-        Without `at`, the shard is split where its keys halve or, with `by_load`, its recent requests. If the shard is
-        being split already, or a job has the idempotency key of `origin`, that job is returned instead.
+        Without `at`, the split divides the shard's keys in half; with `by_load` it divides the recent requests instead.
+        If the shard is being split already, or a job has the idempotency key of `origin`, the existing job is returned.
 
         Raises: `InvalidRequest` for a wrong shard or slot; `PreconditionFailed` if the shard cannot be split, or too
         few hosts have space for its copy; `Unavailable` if it has no leader.

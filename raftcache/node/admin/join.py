@@ -20,7 +20,7 @@ def with_joined(
 ) -> ClusterMetadata:
     """Returns the cluster metadata with `nodes` added, or with their entries updated if they are members.
 
-    A new node with a member's name and address replaces that member, as it would a moment later without this call.
+    A new node with a member's name and address replaces that member. The cluster would soon do so automatically anyway.
 
     Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another address.
     """

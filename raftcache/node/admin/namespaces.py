@@ -44,11 +44,11 @@ class NamespaceAdmin:
     async def create(
         self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
     ) -> str:
-        """Creates a namespace. `slot` is the slot that a pinned one must get; without it, a shard with the fewest
-        pinned namespaces is chosen. `pinned_by_default` applies if `settings` leave the kind open.
+        """Creates a namespace. A pinned namespace gets `slot`, or by default a slot of the shard with the fewest pinned
+        namespaces. `pinned_by_default` applies if `settings.pinned` is None.
 
-        Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
-        or there are too many.
+        Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if the namespace exists with
+        other settings, or there are too many namespaces.
         """
         shards = self._node.require_engine().metadata.shard_slots()
         if slot is not None:
@@ -119,11 +119,11 @@ class NamespaceAdmin:
     async def replace(
         self, name: str, *, replacement: str, old_name: str, if_versions: dict[str, str] | None = None
     ) -> str:
-        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`.
+        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. `if_versions`
+        maps names of namespaces to their expected `NamespaceInfo.version`.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if a namespace
-        that `if_versions` names has another `NamespaceInfo.version`, or locks that are held; `Unavailable` if a shard
-        has no leader.
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if a namespace in
+        `if_versions` has another version or a held lock; `Unavailable` if a shard has no leader.
         """
         listed = await self._update_names(
             name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), if_versions
@@ -163,8 +163,8 @@ class NamespaceAdmin:
             raise
 
     async def describe(self, name: str, visible: Callable[[str], bool] = lambda _: True) -> list[NamespaceInfo]:
-        """Returns the settings and statistics of the namespace `name`. If that is empty, it returns those of all
-        namespaces for whose names `visible` is true.
+        """Returns the settings and statistics of the namespace `name`. An empty `name` selects all namespaces whose
+        names pass the filter `visible`.
 
         Raises: `NamespaceNotFound` if this node's copy of the cluster metadata has no such namespace.
         """
@@ -190,8 +190,8 @@ class NamespaceAdmin:
     async def _await_adoption(
         self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool
     ) -> list[SuspendedPart]:
-        """Waits until the shards of `namespaces` have the list `listed`, and with `by_nodes` the responding nodes too.
-        Returns the state of the suspended namespaces in those shards.
+        """Waits until the shards of `namespaces` have adopted the namespace list `listed`. If `by_nodes` is true, it
+        also waits for all nodes that respond. Returns the state of the suspended namespaces in those shards.
 
         Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`.
         """
@@ -213,8 +213,8 @@ class NamespaceAdmin:
         return response
 
     async def _collect_usage(self, *, leaders: bool) -> list[NamespaceUsageReport]:
-        """Returns each node's report on the namespace usage of its replicas, or with `leaders` only of those that lead.
-        While a shard in a split is missing from the reports, it asks again for up to `SPLIT_TIMEOUT_NS`.
+        """Returns each node's report on the namespace usage of its replicas. If `leaders` is true, only leaders are
+        included. While the reports lack a shard that is part of a split, it retries for up to `SPLIT_TIMEOUT_NS`.
         """
         registry = self._node.require_engine().registry
         give_up_ns = self._node.clock.monotonic_ns() + SPLIT_TIMEOUT_NS

@@ -50,9 +50,9 @@ class PeerClient:
         return response
 
     async def call_with_retry(self, node: NodeId, rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Calls an RPC on a node of the cluster, and retries for up to the RPC's timeout while the node is `Unavailable`.
-
-        That outlasts the pause between two dials of a node that has just started.
+        """Calls an RPC on a node of the cluster, and retries for up to the RPC's timeout while the node is
+        `Unavailable`. The timeout is longer than the pause between two connection attempts, so the call reaches a node
+        that has just started.
         """
         give_up_ns = self._node.clock.monotonic_ns() + rpc.timeout_ms * NS_PER_MS
         while True:

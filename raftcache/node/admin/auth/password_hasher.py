@@ -13,8 +13,8 @@ Sign-ins have another thread, so neither delays the other.
 
 
 async def stored_hash(password: bytes, existing: tuple[str, ...]) -> str:
-    """Returns the hash to store for `password`: the one of a user's `existing` hashes that was made from it, or else a
-    new one. Setting the same password again thus changes nothing. It takes about 30 ms per hash, in a thread.
+    """Returns the hash to store for `password`. If one of the user's `existing` hashes matches, it is reused, so
+    setting the same password again changes nothing. Each hash takes about 30 ms, in a thread.
 
     Raises: `InvalidRequest` if the password is too short or too long, or looks like a token.
     """

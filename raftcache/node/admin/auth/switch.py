@@ -23,8 +23,8 @@ class AuthSwitch:
         self._updater = updater
 
     async def status(self) -> tuple[ClusterMetadata, list[tuple[NodeMetadata, NodeAuthState | None]]]:
-        """Returns this node's copy of the cluster metadata, and each node with the state of its access control, which
-        is None if it did not respond. It needs no quorum.
+        """Returns this node's cluster metadata, and a `(node, access control state)` pair for each node. The state is
+        None if the node did not respond. The call needs no quorum.
         """
         metadata = self._node.require_engine().metadata
         states = await self._peers.call_all(metadata.nodes, AUTH_STATE, None)
@@ -72,8 +72,8 @@ class AuthSwitch:
 
 
 async def _check_no_lockout(caller: AdminCaller, enabled: AuthTable) -> None:
-    """Raises `PreconditionFailed` unless the caller would be an administrator under the table `enabled`. That proves
-    that somebody knows an administrator's credentials.
+    """Raises `PreconditionFailed` unless the caller would be an administrator under `enabled`, the table with access
+    control switched on. Passing the check proves that somebody knows an administrator's credentials.
     """
     given = caller.login
     login = Login(given.address, user=given.user, secret=given.secret, certificate_names=given.certificate_names)

@@ -16,10 +16,10 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.node import Node
 
 PROPAGATION_TIMEOUT_NS: Final = 3 * NS_PER_SECOND
-"""How long a change waits for responding nodes to receive it. A node that has missed it asks within 2 s."""
+"""How long to wait for a change to reach the responding nodes. A node that has missed it asks for it within 2 s."""
 OWN_CHANGES_MAX: Final = 30
-"""How often a minute a user who is not an administrator may ask one node to change its own passwords or tokens. Every
-change makes all nodes write their metadata, so no user may cause many.
+"""How many times per minute a non-administrator may ask one node to change their own passwords or tokens. The limit
+exists because every change makes all nodes write their metadata.
 """
 
 
@@ -45,7 +45,7 @@ class AuthTableUpdater:
         """Lets this node write one change at a time. Concurrent ones would make each other start over."""
         self._minute = 0
         self._own_changes: dict[str, int] = {}
-        """How many changes each user who is no administrator has asked for in the minute `_minute`."""
+        """The number of changes that each non-administrator has requested in the minute `_minute`."""
 
     async def read(self) -> AuthTable:
         """Returns the users, roles and tokens by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""

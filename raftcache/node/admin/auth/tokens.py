@@ -35,12 +35,13 @@ class TokenAdmin:
     async def create(
         self, caller: AdminCaller, user: str, *, lifetime_ms: int, description: str, secret: bytes
     ) -> tuple[AuthChange, Token, bytes]:
-        """Creates an API token for `user`, or for the caller if that is empty. Returns the outcome, the stored record,
-        and the token itself. A `lifetime_ms` of 0 means the default. `secret` is the token to store, which makes the
-        call safe to repeat; if it is empty, a random one is drawn.
+        """Creates an API token for `user`, or for the caller if `user` is empty. Returns the outcome, the stored
+        record, and the token itself. A `lifetime_ms` of 0 means the default. `secret` is the token to store, or empty
+        for a random token. Passing it makes the call safe to repeat.
 
-        Raises: `PermissionDenied` if a caller who is not an administrator asks for another user's token or more than
-        the default lifetime, or has signed in with a token, which the new one could outlive.
+        Raises: `PermissionDenied` if a non-administrator asks for another user's token or more than the default
+        lifetime. A non-administrator who signed in with a token is denied too, because the new token could outlive the
+        old one.
         """
         user, lifetime_ms, secret = (
             user or caller.permissions().user,

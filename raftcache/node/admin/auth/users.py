@@ -21,7 +21,7 @@ class PasswordAction(Enum):
     REMOVE_ALL = "has no password"
 
     def apply_to(self, hashes: tuple[str, ...], new: str) -> tuple[str, ...]:
-        """Returns the password hashes, oldest first, of a user who had `hashes`. `new` is the hash to set or add."""
+        """Returns a user's password `hashes` after this action, oldest first. `new` is the hash to set or add."""
         if self is PasswordAction.SET:
             return (new,)
         if self is PasswordAction.ADD:
@@ -138,10 +138,12 @@ class UserAdmin:
 
 
 async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) -> str:
-    """Returns the stored hash of a password that the caller has shown to know: the one with which it signed in, or
-    `current`, or `new`. `new` counts so that a call can be repeated after it has replaced `current`.
+    """Checks that the caller knows one of its passwords, and returns that password's stored hash.
 
-    Raises: `PermissionDenied` if it knows none.
+    The proof is a sign-in by password, or else `current` or `new`. `new` is accepted so that a retry succeeds after the
+    first attempt has changed the password.
+
+    Raises: `PermissionDenied` if the caller knows no password.
     """
     if caller.sign_in_method == "password":
         return caller.login.matched_hash
@@ -158,7 +160,7 @@ def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
 
 def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple[str, ...]) -> None:
     """Raises `Unavailable` if another call gave the user a password while `hashed` was computed, because the same
-    password could then be stored twice. `known` has the user's hashes from before, and `current` those of now.
+    password could then be stored twice. `known` and `current` are the user's hashes before and after that computation.
     """
     if hashed and hashed not in current and not set(current) <= set(known):
         raise Unavailable("another call has changed this user's passwords meanwhile; try again")
