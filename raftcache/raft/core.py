@@ -88,8 +88,8 @@ CLOCK_DRIFT_PERCENT_MAX = 10
 clocks differ by 0.1 % at most (NTP corrects by up to 500 ppm).
 """
 VOTE_EMBARGO_NS_MIN = 500_000_000
-"""The shortest time for which any voter refuses to vote after it has heard from a leader. A leader lease relies on no
-more than this, because the leader cannot know the settings with which a voter restarts.
+"""After hearing from a leader, every voter refuses to vote for at least this long, whatever its settings. A leader
+lease never lasts longer, because a voter may restart with settings that the leader does not know.
 """
 
 
@@ -301,8 +301,8 @@ class Raft:
         self.lead_transferee: ReplicaId = NO_REPLICA
         """The target of the leader transfer in progress, or 0. Proposals are refused during a transfer."""
         self._timeout_now_sent = False
-        """Whether this leader has sent a `TimeoutNow` in its term. If so it has no lease: the message may arrive at any
-        time, and voters grant the resulting campaign despite a live leader.
+        """Whether this leader has sent a `TimeoutNow` in its term. If so it has no lease: the message may start an
+        election at any time, in which voters vote even though the leader is alive.
         """
 
         # Reads.
@@ -398,8 +398,8 @@ class Raft:
     def lease_ends_ns(self) -> int:
         """Returns the time until which no other leader can be elected, or 0 if this replica holds no leader lease.
 
-        Thesis §6.4.1: a majority has responded to a round of heartbeats, and none of them votes within
-        `vote_embargo_ns` of it.
+        Thesis §6.4.1: a majority has responded to a round of heartbeats, and these voters refuse to vote for
+        `vote_embargo_ns` after that round.
         """
         # As for any read, `commit` must be the group's. Without CheckQuorum, voters keep no vote embargo.
         if self._timeout_now_sent or not self.config.check_quorum or not self.committed_in_own_term():
@@ -660,7 +660,9 @@ class Raft:
         return FollowerHealth.VERIFYING if progress.state_unverified else FollowerHealth.IN_SYNC
 
     def _needs_snapshot(self, progress: Progress) -> bool:
-        """Returns whether the follower's next entry is compacted. Between two attempts it is in the PROBE state."""
+        """Returns whether the follower is getting a snapshot, or its next entry is compacted. The state alone does not
+        tell, because the follower is back in PROBE between two attempts to send a snapshot.
+        """
         return progress.state is ProgressState.SNAPSHOT or progress.next < self.log.first_index()
 
     def is_transfer_candidate(self, peer: ReplicaId) -> bool:
@@ -697,7 +699,7 @@ class Raft:
 
     def report_log_end(self, peer: ReplicaId, end: LogEnd) -> None:
         """Tells the leader that the damaged log of `peer` now ends at `end`. If that contradicts what the leader knows,
-        it probes the peer again, which in an idle group nothing else would cause.
+        it probes the peer again. In an idle group, nothing else would trigger this probe.
         """
         progress = self.progress.get(peer)
         if progress is not None and (end[1] < progress.match or self.log.term(end[1]) != end[0]):
@@ -717,9 +719,9 @@ class Raft:
     def repair_log(self, previous_term: Term, entries: list[LogEntry], target: LogEnd | None = None) -> None:
         """Appends entries that were fetched from any replica to this log, while the group has no leader.
 
-        The entries are ignored unless they follow an entry of this log that has `previous_term`. `target` is the term
-        and index of the last entry of a log that contains them. They replace entries of an intact log only if that
-        other log is more up to date. The module `log_repair` explains why this is safe.
+        `entries` are ignored unless the local entry just before them has the term `previous_term`. `target` is the last
+        term and index of another log that contains `entries`. If the local log is intact, its entries are overwritten
+        only if `target` is more up to date. The module `log_repair` explains why this is safe.
         """
         log, previous, term = self.log, Index(entries[0].index - 1), self.term
         if not self.may_repair_log() or previous < log.commit or log.term(previous) != previous_term:
@@ -760,8 +762,8 @@ class Raft:
     def may_quiesce(self, since_ns: int) -> bool:
         """Returns whether an idle leader may quiesce its group, that is, stop ticking and sending heartbeats.
 
-        Every responsive follower must have the whole log, and they and a majority must have responded to heartbeats
-        sent at or after `since_ns`.
+        Every responsive follower must have the whole log, and must have responded to a heartbeat sent at or after
+        `since_ns`. A majority must have responded to such a heartbeat too.
         """
         for peer, progress in self.progress.items():
             if peer != self.id and progress.responsive:
@@ -818,9 +820,9 @@ class Raft:
         """Returns all that the caller must persist, send and apply since the last call; none of it is returned again.
         With `apply=False`, committed entries are left for a later call.
 
-        Several `Ready`s may be in flight, and must be persisted in order. The `messages_after_persist` of one wait for
-        all earlier ones, even if it has nothing to persist itself: it may acknowledge a duplicate of entries that an
-        earlier one carries.
+        Several `Ready`s may be in flight, and must be persisted in order. A `Ready`'s `messages_after_persist` must
+        also wait until all earlier `Ready`s are durable, even if it has nothing to persist itself. The reason is that
+        they may acknowledge a duplicate append, whose entries are in an earlier `Ready`.
         """
         self._open_read_round()
         if self._replicate_due:
@@ -919,10 +921,12 @@ class Raft:
         )
 
     def _reject_lower_term(self, message: Message) -> None:
-        """Rejects a request with a stale term. The higher term in the response makes its sender step down (Raft §5.1).
+        """Rejects a request with a stale term. The higher term in the response makes the requester step down (Raft
+        §5.1).
 
-        This also frees a replica that campaigned in vain and can neither win nor follow (etcd #8243): the leader learns
-        of the higher term and steps down, and the next election is in a term that everybody accepts.
+        This also frees a replica whose failed campaigns have raised its term above the leader's, so that it can neither
+        win nor follow (etcd #8243). The leader learns of the higher term and steps down, and the next election is in a
+        term that everybody accepts.
         """
         to, nothing = message.from_, Index(0)
         match message:
@@ -1190,8 +1194,9 @@ class Raft:
     def _may_commit_by_heartbeat(self, commit: Index) -> bool:
         """Returns whether a follower may trust the commit index in a heartbeat.
 
-        That index relies on what the follower once acknowledged. After damage, truncated entries may have come back in
-        their place, so only an entry of the leader's own term is trusted then.
+        The leader assumes that the follower still has the entries that it acknowledged. In a damaged log, older entries
+        that were truncated may have reappeared at those indexes. After damage, the index is therefore trusted only if
+        the local entry there has the leader's term.
         """
         return self.vote_floor is None or self.log.term(commit) == self.term
 
@@ -1517,12 +1522,11 @@ class Raft:
             self._maybe_clear_vote_floor()
 
     def _maybe_clear_vote_floor(self) -> None:
-        """Lets a replica whose damaged log is complete again vote normally, by clearing its vote floor (the log
-        position that it may have acknowledged before the damage, which a candidate's log must reach).
+        """Clears `vote_floor` once the damaged log is complete again, so that this replica votes normally.
 
-        The log is complete when it durably holds an entry that the *current* leader committed in its own term, and that
-        reaches the floor. This leader was elected under the floor's restriction, so it has every committed entry of the
-        lost tail, and now this replica has too.
+        The log is complete when it durably holds an entry at or above the floor that the *current* leader committed in
+        its own term. This leader was elected under the floor's restriction, so it has every committed entry of the lost
+        tail, and now this replica has too.
         """
         assert self.vote_floor is not None
         index = min(self.log.commit, self.log.durable)
@@ -1693,9 +1697,7 @@ class Raft:
         self._output.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
 
     def _clear_checkpoint_wanted(self, index: Index) -> None:
-        """Withdraws the leader's request that its caller take a new checkpoint (a stored snapshot) for a follower, if
-        the existing one at `index` is recent enough.
-        """
+        """Clears `checkpoint_wanted` if the existing checkpoint at `index` is recent enough."""
         if index >= self.checkpoint_wanted:
             self.checkpoint_wanted = Index(0)
 
@@ -1737,9 +1739,9 @@ class Raft:
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
         """Handles a snapshot from the leader on a follower, and acknowledges the resulting commit index.
 
-        The snapshot replaces log and state machine if the log lacks its last entry, and only the state machine if that
-        alone is lost. A follower that has the entries already just advances its commit index, and an old snapshot is
-        ignored.
+        If the log lacks the snapshot's last entry, the snapshot replaces both log and state machine. If the log has
+        that entry but the state machine is lost, only the state machine is replaced. A follower that has both just
+        advances its commit index. An old snapshot is ignored.
         """
         self._follow(message.from_)
         meta, log = message.meta, self.log

@@ -32,8 +32,8 @@ LogEnd = tuple[Term, Index]
 """The term and index of a log's last entry. Of two such pairs, the larger belongs to the more up-to-date log."""
 
 OPEN_END: Final = Index(1 << 60)
-"""The index that stands for the end of a damaged log whose true length is unknown. Only a log with a later term counts
-as reaching it.
+"""A placeholder for the last index of a damaged log whose true length is unknown. It exceeds every real index, so only
+a log with a later term counts as at least as up to date.
 """
 
 
@@ -104,10 +104,12 @@ def next_fetch(
     """Returns the entries that a damaged log should fetch next and from whom, or None if no replica's offer makes it
     more up to date.
 
-    `own` is the local log after its last committed entry `committed`, and `offers` is what each replica holds. `floor`
-    is the position that the local log must reach: where it ended before the damage, or where the log of a replica
-    without a state ends. A fetch replaces local entries only on a path that reaches it, because they may be the last
-    copy.
+    `own` is the local log after its last committed entry `committed`. `offers` lists the entries that each replica
+    holds. `floor` is the position that the local log must reach: where it ended before the damage, or where the log of
+    a replica without a state ends.
+
+    Local entries may be the last copy. So a fetch replaces them only if it starts a chain of fetches that reaches
+    `floor`.
     """
     reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:

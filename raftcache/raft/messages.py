@@ -27,7 +27,7 @@ class EntryKind(IntEnum):
     CONFIGURATION = 1
     """The entry holds an encoded `Configuration`, which is in force from the moment it is appended."""
     EMPTY = 2
-    """The entry is a no-op, such as a leader's first entry of its term. No read index is served until that one commits
+    """The entry is a no-op. A leader begins its term with one, and serves no read index until that entry commits
     (thesis §6.4).
     """
 
@@ -91,8 +91,8 @@ class AppendEntriesReply(Packed, tag=2):
     """A follower's response to AppendEntries. It is sent only when the entries that it acknowledges are durable.
 
     If accepted, `index` is the last index known to match the leader's log *and be durable*. If rejected, `index` is the
-    rejected `previous_index`, and `hint_index` and `hint_term` name the last entry at or below it whose term is at most
-    the rejected `previous_term`.
+    request's `previous_index`. `hint_index` and `hint_term` then name the follower's last entry that could still match:
+    its index is at most `previous_index`, and its term at most `previous_term`.
     """
 
     to: Unsigned[ReplicaId]
@@ -170,8 +170,8 @@ class InstallSnapshot(Packed, tag=7):
     """The leader's message that brings a follower a snapshot, because the entries it needs are compacted or its state
     is lost.
 
-    The caller ships the checkpoint file that `meta` names, or a newer one with `meta` updated. It steps this message on
-    the receiver once the file is there and verified.
+    Raft's caller transfers the checkpoint file that `meta` names, or a newer one with `meta` updated. Once the file has
+    arrived and is verified, the receiving node passes this message to `Raft.step`.
     """
 
     to: Unsigned[ReplicaId]

@@ -24,12 +24,13 @@ state back. It allows for one lost request, and for timers that are out of step.
 """
 LAG_TIMEOUTS_MAX = 5
 """The number of election timeouts that a follower may take to acknowledge a committed entry before it counts as
-lagging. As with Kafka's in-sync replicas the limit is a time, because any burst of writes exceeds a number of entries.
+lagging. The limit is a time, as for Kafka's in-sync replicas, because a burst of writes would exceed a limit counted in
+entries.
 """
 
 
 class FollowerHealth(IntEnum):
-    """A leader's judgement of whether its group can rely on a member. If several apply, the last one counts."""
+    """A leader's judgement of whether its group can rely on a member. If several values apply, the highest wins."""
 
     IN_SYNC = 0
     VERIFYING = 1
@@ -172,7 +173,9 @@ class Progress:
         self.silent = False
         """Whether nothing was heard from the follower between the last two quorum checks."""
         self.lag_target: Index = Index(0)
-        """The leader's commit index of `lag_timeouts` election timeouts ago, which the follower is to reach next."""
+        """The index that the follower must reach next. It was the leader's commit index `lag_timeouts` election
+        timeouts ago.
+        """
         self.lag_timeouts = 0
         self.lagging = False
         """Whether the follower was too slow to reach an earlier commit index, its `lag_target`. The flag is cleared
@@ -189,8 +192,8 @@ class Progress:
         """Clears `state_lost` once the follower responds but no longer asks for a snapshot. The leader calls it every
         election timeout.
 
-        A follower without a state asks once per election timeout. If it stops, it has its state back, and its last
-        request crossed the snapshot.
+        A follower without a state asks once per election timeout, so one that stops asking has its state back. The flag
+        was then set by a late request, sent while the snapshot was already on its way.
         """
         if self.state_lost and self.recent_active and not self.snapshot_requested:
             self.timeouts_without_request += 1
@@ -294,11 +297,11 @@ class Progress:
         return True
 
     def regress(self, *, rejected: Index, hint: Index) -> bool:
-        """Lowers the match index to `hint` and returns True if a rejection shows that the follower has lost entries
-        that it acknowledged.
+        """Returns whether a rejection shows that the follower has lost entries that it acknowledged. If so, it lowers
+        the match index to `hint`.
 
-        Only a rejected *probe at `match`* shows this. A duplicate of an old rejection can look the same. That costs a
-        few entries sent twice and nothing more, because a smaller match index is always safe.
+        Only a rejected *probe at `match`* shows such a loss. A duplicate of an old rejection can look the same. That
+        mistake only resends a few entries, because a smaller match index is always safe.
         """
         if self.state is not ProgressState.PROBE or rejected != self.match or self.next - 1 != rejected:
             return False
