@@ -30,8 +30,8 @@ TICK_NS = 100 * NS_PER_MS
 
 
 class NodeSecrets:
-    """Tells a node's `Authorizer` which secrets sign in as an administrator at this node alone: its admin token, and
-    the bootstrap token until the node has become a member of a cluster.
+    """Gives a node's `Authorizer` the administrator secrets that are valid only on this node. They are the admin token
+    and, until the node joins a cluster, the bootstrap token.
     """
 
     def __init__(self, config: Config, node: Node, authorizer: Authorizer, *, supervised: bool) -> None:

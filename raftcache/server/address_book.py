@@ -18,8 +18,9 @@ from raftcache.storage.data_directory import DataDirectory
 SAVE_EVERY_NS = 10 * NS_PER_SECOND
 """How often a busy node rewrites the whole address book, which also replaces a damaged file."""
 SYNC_EVERY_NS = NS_PER_SECOND // 4
-"""The interval between syncs of the peers' log positions, and so the most that a power cut can lose of them. Four more
-syncs a second cost even a rotating disk under 5 %."""
+"""The interval between syncs of the file with the peers' log positions. A power cut loses at most one interval's
+updates. Four extra syncs a second cost less than 5 %, even on a rotating disk.
+"""
 
 RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 """A function that runs its first argument in a thread, and then its second on the event loop."""
@@ -36,8 +37,8 @@ class AddressBook:
         self.last_seen = data.peer_progress()
         """The last boot id and durable log position seen of each peer. The peer network updates it."""
         self.addresses = data.addresses()
-        """The address that each peer last advertised. After a peer has moved it may be newer than the cluster metadata,
-        or older if the peer could not reach this node.
+        """The address that each peer last advertised. For a peer that has moved, this address may be newer than the one
+        in the cluster metadata. It may also be older, if the peer could not reach this node.
         """
         self._data = data
         self._clock = clock

@@ -36,8 +36,8 @@ PATCH_FILE = "metadata.patch"
 PLAN_FILE = "init-plan.json"
 
 PATCH_BYTES_MAX = 16 << 10
-"""The largest file of changes to the saved metadata, and the size up to which the metadata is always written whole. It
-is four disk pages, for which the syncs cost more than the bytes.
+"""The maximum size of the patch file, which holds changes to the saved metadata. Metadata up to this size is always
+written whole. It is four disk pages; at that size the syncs cost more than writing the bytes.
 """
 
 
@@ -168,8 +168,9 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Returns whether this node may start over as an empty node. It may if the catalog has a majority without it, or
-    its saved metadata is unreadable. Otherwise starting over would make a transient disk fault permanent.
+    """Returns whether this node may start over as an empty node. It may if the other nodes hold a majority of the
+    catalog's voters, or if this node's saved metadata is unreadable. Otherwise starting over would turn a transient
+    disk fault into a permanent loss.
     """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
@@ -202,7 +203,7 @@ def decode_metadata(content: bytes, path: str) -> ClusterMetadata:
 
 
 def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMetadata:
-    """Returns `base` with a patch file's `content` applied, unless that was made for another epoch."""
+    """Returns `base` with a patch file's `content` applied. A patch made for another epoch is ignored."""
     with _translate_decode_errors(path):
         document, epoch = _verify_checksum(content)
         base_epoch, _, patch = document.partition(b"\n")

@@ -106,10 +106,10 @@ class NodePeerHandler:
         self.book.tick()
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Handles the report of the peer `by` that this node runs on a stale copy of its data directory. It marks the
-        directory as stale and ends the process, before it can vote or acknowledge anything more.
+        """Handles a report from the peer `by` that this node runs on a stale copy of its data directory. It marks the
+        directory as stale and ends the process, so that the node cannot vote or acknowledge anything more.
 
-        The report is ignored if this node has been working with a majority: then the peer is the copy.
+        The report is ignored if this node has been connected to a majority, because then the peer runs on the copy.
         """
         boot_ids = self._data.boot_ids
         if boot_id in boot_ids.disowned:
@@ -127,8 +127,9 @@ class NodePeerHandler:
         """Returns whether this node and the peers that have been connected for at least `least_ns` form a majority. The
         peer `but` does not count.
 
-        A clone that ran elsewhere and takes a dead node's place has seen the other nodes' clones, and so reports the
-        originals as stale. Without this check it would make all healthy nodes exit.
+        Suppose that a clone of the whole cluster ran elsewhere, and one of its nodes now replaces a dead node here.
+        That node remembers the cloned peers, so it reports the originals as stale. Without this check it would make all
+        healthy nodes exit.
         """
         local = self.node
         if local is None or local.engine is None:
@@ -145,9 +146,9 @@ class NodePeerHandler:
         """Returns whether to refuse a peer for now, because it connects from an unknown address shortly after this node
         has started.
 
-        Copies of all nodes, made while the cluster was down, may run elsewhere, and nothing tells them from the
-        originals. So peers at their known addresses get a head start. If this node has moved itself, all may have, and
-        none is refused.
+        Copies of all nodes, made while the cluster was down, may run elsewhere, and look exactly like the originals. So
+        peers at their known addresses get a head start. If this node's own address has changed, the whole cluster may
+        have moved, so no peer is refused.
         """
         local = self.node
         if (

@@ -88,10 +88,10 @@ default of 5 ms is as long as a whole batch.
 """
 GARBAGE_THRESHOLDS = (10_000, 5, 400)
 """The thresholds of Python's garbage collector. With the defaults (700, 10, 10) it takes up to a tenth of a busy node's
-CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. A node creates hardly
-any cycles.
+CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. Rare collections are
+enough, because a node creates hardly any reference cycles.
 
-A collection of the middle generation visits up to the product of the first two numbers of objects, which takes 35 ms.
+A collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms.
 """
 HEALTH_SECONDS = 0.2
 """How often the status of the gRPC health service is updated. That is fast compared with any probe, and cheap compared
@@ -472,8 +472,8 @@ class NodeProcess:
             each.reload_tls(self._certificates.ports)
 
     async def _update_shared_listeners(self, node: Node, shared: ListenerGroup) -> None:
-        """Listens on the host's shared ports only while the node is a member or awaits `init`, because otherwise it
-        would refuse its share of the clients.
+        """Listens on the host's shared ports only while the node is a cluster member or awaits `init`. In any other
+        state it would get some of the host's clients, and have to refuse them.
         """
         wanted = self._serves_init if node.engine is None else not node.not_member_reason()
         if wanted and not shared.open:

@@ -21,8 +21,8 @@ POLL_SECONDS = 1.0
 
 
 class QuarantineGc:
-    """Deletes quarantined files, which a node set aside when it started over with a new id, once the cluster has
-    replaced the old node.
+    """Deletes quarantined files that are no longer needed. A node quarantines its files when it starts over with a new
+    id. They are kept until the cluster has replaced the old node.
     """
 
     def __init__(self, disk: Disk, path: str) -> None:

@@ -14,11 +14,12 @@ from raftcache.transport.local_node import PeerSettings
 
 
 def fit_to_memory(config: Config, memory_bytes: int) -> Config:
-    """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes when its free
-    memory falls below a threshold, so full buffers must leave that much free, or it would refuse them for ever.
+    """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes while it is
+    low on memory, so oversized buffers, once full, would block writes for ever.
 
-    Only settings at their default shrink, except that a memtable too large ever to fill always does. None goes below
-    what `config.validation` requires. A request in flight takes about three times its size.
+    Only settings at their default shrink. The exception is the memtable size, which always shrinks if the memtable
+    could never fill. No setting goes below what `config.validation` requires. A request in flight takes about three
+    times its size in memory.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:

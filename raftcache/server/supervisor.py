@@ -56,8 +56,8 @@ SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
-    """Returns the seconds to wait before a node's next restart. The last delay doubles, up to a limit, unless the node
-    has served for `STEADY_SECONDS`.
+    """Returns the seconds to wait before a node's next restart: twice the last delay, up to a limit. The delay drops to
+    the minimum if the node has served for `STEADY_SECONDS`.
     """
     if served_seconds >= STEADY_SECONDS:
         return BACKOFF_SECONDS_MIN
@@ -110,8 +110,8 @@ class Supervisor:
     def __init__(
         self, config: Config, command: Sequence[str], on_ready: Callable[[dict[str, tuple[str, int]]], None]
     ) -> None:
-        """`config` comes from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
-        host's addresses once the nodes have started.
+        """`config` comes from `plan_host`. `command` is the command line of a node process, to which the node's number
+        is appended. `on_ready` gets the host's addresses once the nodes have started.
         """
         self._config = config
         self._command = command
@@ -188,8 +188,8 @@ class Supervisor:
         return {node.name: node.socket_address for node in self._nodes if node.listening_since_ns is not None}
 
     async def _wait_for_starts(self) -> None:
-        """Waits until every node has started or failed once. If some node listens it gives up after a timeout, because
-        systemd would stop them all for the one that hangs.
+        """Waits until every node has started or failed once. The wait also ends after a timeout if at least one node
+        listens. Otherwise one hanging node would make systemd stop all nodes.
         """
         while True:
             with suppress(TimeoutError):
@@ -279,8 +279,8 @@ class Supervisor:
                         node.ended.set()
 
     def _stop(self) -> None:
-        """Sends SIGTERM to all nodes, and SIGKILL after a timeout. They may stop at once, because no shard has two
-        replicas on one host.
+        """Sends SIGTERM to all nodes, and SIGKILL after a timeout. It is safe to stop them together, because no shard
+        has two replicas on one host.
         """
         if not self._stopping.is_set():
             self._stopping.set()

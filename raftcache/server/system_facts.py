@@ -115,8 +115,8 @@ def reported_settings(config: Config) -> dict[str, Any]:
 
 
 def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
-    """Returns the type of the file system that holds `directory`, such as `ext4`, or `unknown`. The innermost and
-    latest mount counts.
+    """Returns the type of the file system that holds `directory`, such as `ext4`, or `unknown`. If several mounts
+    contain the directory, it uses the deepest mount point, and the latest mount there.
     """
     found, depth = "unknown", 0
     with suppress(OSError):

@@ -15,7 +15,7 @@ from raftcache.clock import NS_PER_SECOND, Clock
 SESSION_SECONDS = 12 * 3600
 """How long a console session lasts from signing in, however much it is used. That covers a working day."""
 SESSIONS_PER_USER_MAX = 16
-"""The most console sessions that one user has on one node. A further one ends that user's oldest, and nobody else's."""
+"""The most console sessions per user on one node. Another sign-in ends the same user's oldest session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class ConsoleSessions:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._sessions: dict[str, _ConsoleSession] = {}
-        """The sessions, oldest first, by the hash of their id. So the time of a lookup reveals nothing of an id."""
+        """The sessions, oldest first. The key is a hash of the session id, so a timing attack cannot reveal an id."""
 
     def __len__(self) -> int:
         return len(self._sessions)

@@ -39,8 +39,9 @@ def is_serving(checks: list[ReadinessCheck]) -> bool:
 
 
 def readiness_checks(node: Node, *, draining: bool, users: TableState = TableState.CURRENT) -> list[ReadinessCheck]:
-    """Returns the readiness checks of a node. It is ready when it belongs to a cluster, is neither draining nor cut
-    off, can rely on its copy of the `users`, and every local replica works, has a state, knows a leader and has caught up.
+    """Returns the readiness checks of a node. A ready node belongs to a cluster, and is neither draining nor cut off.
+    Its table of users, whose state is `users`, is current. Each of its replicas works, has a state machine, knows a
+    leader and has caught up.
     """
     engine, outside = node.engine, node.not_member_reason()
     found = [

@@ -47,7 +47,9 @@ TLS_BACKLOG = 128
 TLS_HANDSHAKES_MAX = 8
 """The maximum number of TLS handshakes in progress on the admin port. A browser opens six connections at once."""
 HEAD_SECONDS_MAX = 5.0
-"""Timeout for a TLS handshake, and for a request to arrive, from its first byte or from the start of the connection."""
+"""The timeout for a TLS handshake, and for receiving a request. It runs from the start of the connection for the first
+request, and from the first byte for later requests.
+"""
 WRITE_SECONDS_MAX = 10.0
 """Timeout for the client to read a response. It equals Prometheus' default scrape timeout."""
 RESPONSE_SECONDS_MAX = 30.0
@@ -55,8 +57,8 @@ RESPONSE_SECONDS_MAX = 30.0
 IDLE_SECONDS_MAX = 75.0
 """How long a connection may be idle between requests. It exceeds 60 s, the longest usual scrape interval."""
 LOAD_AFTER_SECONDS = 60.0
-"""How long after its start the admin port imports aiohttp and builds its pages even without a request. An upgrade may
-later replace the files under the running process.
+"""The admin port imports aiohttp and builds its pages this long after its start, if no request has come sooner. Waiting
+longer is risky, because an upgrade may replace the files under the running process.
 """
 
 _END_OF_HEAD = b"\r\n\r\n"
@@ -94,7 +96,8 @@ class AdminHttpServer:
         connections_max: int = CONNECTIONS_MAX,
     ) -> None:
         """Creates a server that does not listen yet. `load` imports and builds the application, and is called in a
-        thread. The port speaks HTTPS if `certificates` has one for it, and `on_refused` learns of failed handshakes.
+        thread. The port speaks HTTPS if it has a certificate in `certificates`. `on_refused` is called for failed
+        handshakes.
         """
         self._loop = asyncio.get_running_loop()
         self.turns = SharedBudget(SystemClock(), self._loop.call_soon, budget_ns=0)
@@ -198,8 +201,8 @@ class AdminHttpServer:
         self._anonymous.discard(connection)
 
     async def wait_for_turn(self) -> None:
-        """Returns in an event-loop iteration in which no other request begins. A handler calls it after waiting for
-        something that many requests may wait for, so that they do not all go on at once.
+        """Waits for an event-loop iteration in which no other request begins. Handlers call it after a wait that many
+        requests may share, so that those requests do not all resume at once.
         """
         turn = asyncio.Event()
         self.turns.defer(turn.set)

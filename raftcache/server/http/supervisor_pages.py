@@ -45,8 +45,8 @@ class _NodeResponse:
 
 
 def supervisor_application(host: Config, listening: Callable[[], Mapping[str, bytes]]) -> AdminApplication:
-    """Returns the application for the host's admin port. `listening` returns the address of the private socket of each
-    node that listens now, by name.
+    """Returns the application for the host's admin port. `listening()` maps the name of each node that is listening to
+    the address of its private socket.
     """
     pages, application = _SupervisorPages(host, listening), AdminApplication()
     router = application.app.router
@@ -132,17 +132,19 @@ async def _ask_node(address: bytes, path: str, headers: Mapping[str, str]) -> _N
 
 
 def _may_monitor(responses: Mapping[str, _NodeResponse]) -> bool:
-    """Returns whether the nodes' `responses` say that the caller may monitor the cluster: one of them has accepted its
-    credentials, or none has access control. A node that has yet to join a cluster has no access control, which must not
-    expose the pages of the other nodes.
+    """Returns whether the caller may monitor the cluster. It may if one node has accepted its credentials, or if access
+    control is off on all nodes that responded.
+
+    One node without access control is not enough. That node may not have joined a cluster yet, and must not expose the
+    pages of the others.
     """
     verdicts = {response.headers[ACCESS_HEADER] for response in responses.values()}
     return "granted" in verdicts or verdicts == {"off"}
 
 
 def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
-    """Returns one readiness check for each node, from the body of its /readyz. A node outside the cluster gets no
-    clients, so it fails only while no other node is ready.
+    """Returns one readiness check for each node, from the body of its /readyz. A node outside the cluster passes its
+    check as long as another node is ready, because it gets no clients.
     """
     any_ready = "ready\n" in texts.values()
     checks = []
@@ -158,7 +160,9 @@ def merge_metrics(texts: PagesByNode) -> str:
     series, and groups each family below one HELP and one TYPE, as the format requires.
     """
     families: dict[str, dict[str, str]] = {}
-    """The lines of each metric family, keyed by the kind of comment, or by instance and series."""
+    """The output lines, by metric family. Within a family, a comment's key is HELP or TYPE, and a sample's key is its
+    instance plus its series.
+    """
     for instance, text in texts.items():
         family: dict[str, str] = {}
         for line in ("# TYPE up gauge", f"up {bool(text):d}", *text.splitlines()):

@@ -15,9 +15,7 @@ import struct
 NODE_DESCRIPTOR = 3
 """The file descriptor under which a supervised node inherits its listening socket."""
 CALLER_HEADER = "Raftcache-Caller"
-"""The request header in which a supervisor describes its caller: a JSON array of the address and the list of the names in
-its certificate.
-"""
+"""The request header in which a supervisor describes its caller, as JSON: `[address, [certificate name, ...]]`."""
 ACCESS_HEADER = "Raftcache-Access"
 """The response header in which a node tells its supervisor whether the caller may monitor the cluster: `granted`,
 `denied`, or `off` if the node has no access control.

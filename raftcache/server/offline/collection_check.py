@@ -56,8 +56,9 @@ def check_collections(table: KeyTable) -> list[bytes]:
 
 
 def _pages_of(table: KeyTable, entry: KeyEntry, prefix: bytes) -> set[int] | None:
-    """Returns the numbers of the pages of the collection in `entry`, whose page keys begin with `prefix`. Returns None
-    if one is missing, or does not have the number of items and the size that its parent states.
+    """Returns the page numbers of the collection in `entry`. The keys of its pages begin with `prefix`.
+
+    Returns None if a page is missing, or if its item count or size differs from what its parent branch records.
     """
     numbers: set[int] = set()
     nodes: list[TreeNode] = [node_of(*top) for top in decode_fields(entry.root[ROOT_HEAD.size :])[3:]]

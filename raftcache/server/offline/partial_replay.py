@@ -88,8 +88,8 @@ _VALUE_CONDITIONS = (ConditionKind.ABSENT, ConditionKind.EXISTS, ConditionKind.V
 def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntry], *, clock: LogEntry | None) -> None:
     """Applies the log `entries` that follow the salvaged state in `records`, and flushes the result.
 
-    `state` says what the records lack; the keys that had to be left out are added to its `loss`. `clock` is an earlier
-    entry that states the time, for a state that has lost its clock, or None.
+    `state` describes the missing data. Keys that the replay must leave out are added to `state.loss`. If the state has
+    lost its clock, the time is taken from `clock`, an optional earlier log entry.
 
     Raises: `Corruption` if an entry cannot be decoded; `UnsupportedVersion`; `StateLost`.
     """
@@ -140,8 +140,8 @@ class _PartialReplay:
 
     def __init__(self, machine: StateMachine, state: SalvagedState, closed: SlotOwnership | None) -> None:
         self.closed = closed
-        """The slots and the split of the shard once a split has closed it, and None before. The state machine itself
-        stays open, so that it deletes lost keys.
+        """The shard's final `SlotOwnership` once a split has closed the shard, and None until then. The state machine
+        itself stays open, so that it can still delete lost keys.
         """
         self.lost: set[bytes] = set()
         """The stored keys that were deleted because a command with an uncertain outcome may have written them."""
@@ -259,7 +259,7 @@ class _PartialReplay:
     def _execute(self, commands: list[Command]) -> list[Result]:
         """Applies `commands` as the state machine's next entry, and returns their results.
 
-        A session that refuses one of them counts as lost from then on.
+        If a command fails with `SessionExpired` or `SessionWindow`, its session is marked as lost.
         """
         data = encode_batch(
             commands,
@@ -276,8 +276,8 @@ class _PartialReplay:
 
 
 def _whole_key(record_key: bytes, record: bytes) -> bytes:
-    """Returns `record_key` with the whole key from `record` in it. Only a long key differs, because it is stored
-    shortened.
+    """Returns the unshortened form of `record_key`. A long key is stored shortened, and its `record` holds the full
+    key. Any other key is returned unchanged.
     """
     return record_key[:DATA_PREFIX_BYTES] + decode_record(record_key, record).key
 

@@ -66,8 +66,8 @@ from raftcache.storage.lmdb.records import LmdbRecords
 COMMIT_EVERY_BYTES = 32 << 20
 """The most bytes of salvaged records that are held in memory before they are committed to the new database."""
 COMBINATIONS_MAX = 20_000
-"""The most sets of candidate records that are tried to match one slot's stored sum of checksums. That takes 10 ms, and
-one matches by chance once in 10^15.
+"""The most combinations of candidate records that are compared with one slot's stored sum of checksums. Trying so many
+takes 10 ms, and the chance of a false match is 1 in 10^15.
 """
 UNLISTED_SLOTS = -1
 """A stand-in slot number for all slots whose stored key counts and checksum sums are lost. They are checked together
@@ -91,8 +91,8 @@ class KeyLoss:
     gaps: list[KeyGap] = field(default_factory=list)
     """The key ranges in which the checkpoint's lost keys lie."""
     unproven_keys: int = 0
-    """The number of saved keys in the slots that lack keys. Each passes its own checksum, but may be outdated, because
-    its slot's checksum sum cannot confirm it.
+    """The number of salvaged keys in slots that have lost other keys. Each passes its own checksum, but may be
+    outdated: the sum of checksums can confirm only a complete slot.
     """
     keys: list[bytes] = field(default_factory=list)
     """The stored keys that were left out because their latest value or their expiry cannot be known, ascending."""
@@ -100,15 +100,15 @@ class KeyLoss:
 
 @dataclass(slots=True)
 class SalvagedState:
-    """What a salvaged checkpoint lacks. That decides which commands of the log can be replayed on it."""
+    """Describes the data missing from a salvaged checkpoint, which decides which log commands can be replayed."""
 
     loss: KeyLoss
     exact: bool = True
-    """Whether nothing is missing, so that applying the log gives what it gave on the replicas."""
+    """Whether nothing is missing, so that replaying the log has the same results as it had on the replicas."""
     has_metadata: bool = True
     """Whether the shard's clock, slots and namespaces are those of the checkpoint, and not substitutes."""
     leased_keys: set[bytes] = field(default_factory=set)
-    """The stored keys that were left out because they had a lease. No restore keeps those."""
+    """The stored keys that were left out because they had a lease. A restore never keeps leased keys."""
 
 
 def salvage(
@@ -154,7 +154,9 @@ class _CheckpointSalvage:
         self._uncommitted_bytes = 0
         self._gaps: list[KeyGap] = []
         self._lacks_namespaces = False
-        """Whether the record of the shard's namespaces may be lost. An intact state need not have one."""
+        """Whether damage may have hidden the record that lists the shard's namespaces. Its absence alone proves
+        nothing, because an intact state may lack it too.
+        """
         self._found = StateHash()
         """The number of copied keys in each slot, and the sum of their checksums."""
         self._expected: dict[int, tuple[int, int]] = {}
@@ -196,7 +198,9 @@ class _CheckpointSalvage:
         self._expected = {slot: stored.of(Slot(slot)) for slot in listed} | {UNLISTED_SLOTS: rest}
 
     def deficits(self) -> dict[int, tuple[int, int]]:
-        """Returns the expected minus the copied key count and checksum sum, for each slot in which they differ."""
+        """Returns the deficit of each slot that does not add up: the expected (key count, checksum sum) minus that of
+        the copied records.
+        """
         lacking = dict(self._expected)
         for slot in self._found.counts():
             lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
@@ -237,9 +241,11 @@ class _CheckpointSalvage:
                     self._add(key, value)
 
     def finish(self, shard: ShardId, metadata: ClusterMetadata, entries: Iterable[LogEntry]) -> SalvagedState:
-        """Writes the counts, hashes and metadata that make the copy a state of `shard`, and says what it lacks.
+        """Completes the copy as a state of `shard` by writing its counts, hashes and metadata. Returns a description of
+        the missing data.
 
-        The cluster's `metadata` and the log `entries` after the checkpoint stand in for lost records of the shard.
+        If the shard's own metadata is lost, it is inferred from the cluster's `metadata` and the log `entries` after
+        the checkpoint.
         """
         records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
         slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
@@ -303,7 +309,7 @@ class _CheckpointSalvage:
         return (len(hashes), sum(hashes) & HASH_MASK) == (state.session_count, state.session_hash)
 
     def _delete_leases(self) -> set[bytes]:
-        """Deletes all leases, locks and leased keys, which may not fit together any more, and returns their keys."""
+        """Deletes all leases, locks and leased keys, because they may be inconsistent. Returns their stored keys."""
         leased: set[bytes] = set()
 
         def matches(key: bytes, value: bytes) -> bool:
@@ -373,17 +379,21 @@ def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_fi
 
 
 def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int]:
-    """Subtracts one pair of a count of records and the sum of their checksums from another."""
+    """Returns `whole` minus `part`. Each is (record count, sum of checksums)."""
     return whole[0] - part[0], (whole[1] - part[1]) & HASH_MASK
 
 
 def _is_possible(deficit: tuple[int, int]) -> bool:
-    """Returns whether missing records could explain `deficit`, a record count and a sum of 64-bit checksums."""
+    """Returns whether missing records could explain `deficit`, which is (number of missing records, sum of their 64-bit
+    checksums).
+    """
     return 0 <= deficit[1] < deficit[0] << 64
 
 
 def _subset_with_sum(checksums: set[int], count: int, total: int) -> set[int]:
-    """Returns `count` of the `checksums` that add up to `total`, or none if `COMBINATIONS_MAX` attempts find none."""
+    """Returns `count` of the `checksums` that add up to `total`. Returns an empty set if `COMBINATIONS_MAX` attempts
+    find no match.
+    """
     surplus, ordered = len(checksums) - count, sorted(checksums)
     if surplus < 0:
         return set()

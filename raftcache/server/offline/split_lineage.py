@@ -49,8 +49,8 @@ class SlotClaims:
         return ranges
 
     def outdated(self, ownership: SlotOwnership, supplied: SlotRanges) -> SlotRanges:
-        """Returns the slots in `supplied` that may lack the writes since a split, because their child is lost.
-        `supplied` are the slots that are recovered from the shard of `ownership`.
+        """Returns the slots in `supplied` that may lack recent writes, because a split moved them to a child that is
+        lost. `supplied` are the slots that are recovered from the shard of `ownership`.
         """
         if ownership.phase is ShardPhase.CLOSED:
             ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at

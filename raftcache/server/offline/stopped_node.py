@@ -22,8 +22,8 @@ from raftcache.storage.wal.replica_log import ReplicaLog
 
 DISK = ReadOnlyDisk()
 SEARCHED_STATES_MAX = 4
-"""How many of the newest commits in a file without a manifest are tried. Later writes may have ruined all but the
-checkpoint, which is the newest complete commit or the one before it.
+"""How many of an LMDB file's newest commits are tried if its manifest is lost. The checkpoint is the newest complete
+commit or the one before it. Later writes may have ruined all other commits.
 """
 
 
@@ -47,7 +47,7 @@ class SurvivingReplica:
     shard: ShardId
     states: list[StateFile]
     pieces: list[ReplicaLog]
-    """The replica's log, followed by the runs of intact entries that lie behind damage."""
+    """The replica's log up to the first damage, followed by each run of intact entries after that damage."""
     end: tuple[int, int]
     """The term and index that the replica's log had reached before any damage."""
     trusted: bool
@@ -136,9 +136,9 @@ class StoppedNode:
 
 
 def search_states(path: str) -> list[StateFile]:
-    """Returns the newest commits in the LMDB file at `path` that held a complete state, without using its meta pages.
+    """Searches the LMDB file at `path`, and returns the newest commits that held a complete state.
 
-    Those name only the last two commits, which usually mix old and new records.
+    The search ignores LMDB's meta pages. They name only the last two commits, which usually mix old and new records.
     """
     with closing(DamagedFile(path)) as file:
         found = [(AppliedState.decode(record), root) for root, record in file.roots_with(STATE_KEY)]

@@ -58,7 +58,9 @@ from raftcache.storage.wal.replica_log import ReplicaLog
 CLOCK_ENTRIES_MAX = 1000
 """How many entries before a checkpoint are searched for one that states the wall-clock time."""
 SCRATCH = LmdbConfig(map_bytes_min=1 << 40, address_space_divisor=2)
-"""The LMDB configuration for rebuilding a shard. Its map is never enlarged, so it takes much of the address space."""
+"""The LMDB configuration for rebuilding a shard. The memory map is never enlarged, so it reserves a large part of the
+address space from the start.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -78,9 +80,13 @@ class RecoveredShard:
     lost: KeyLoss = field(default_factory=KeyLoss)
     """The keys that are missing because no survivor's state is intact."""
     refused: str = ""
-    """Why a node had refused the state that was used, whose values may therefore be wrong; usually empty."""
+    """Usually empty. If the shard was recovered from a state that its node had rejected, this is the node's reason, and
+    the recovered values may be wrong.
+    """
     slots: SlotRanges = ()
-    """The slots that are taken from this shard. They are fewer than it had if it was split, and one child survives."""
+    """The slots that are recovered from this shard. If it was split and one child survives, the child's slots are left
+    out.
+    """
     knows_phase: bool = True
     """Whether the shard's own state says if it is filling, open or closed. If not, that was inferred."""
 
@@ -133,7 +139,9 @@ class UnsafeRecovery:
                 self._shards.setdefault(remains.shard, []).append(remains)
         self._shards.pop(CATALOG_SHARD, None)
         self._trials: dict[ShardId, RecoveredShard] = {}
-        """What `assess_shards` has found in each shard as a whole, before its slots were compared with other shards'."""
+        """The result of each shard's trial rebuild in `assess_shards`, before overlaps with other shards' slots were
+        resolved.
+        """
 
     def _read_catalog(self) -> list[str]:
         """Updates `metadata` from the catalog. Returns the directories whose nodes may have known a newer version."""
@@ -193,8 +201,8 @@ class UnsafeRecovery:
         return sorted(findings, key=lambda finding: finding.shard)
 
     def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
-        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested. They
-        name only the slots that are taken from the shard, and a restore skips its keys in other slots.
+        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested. The slot
+        ownership in the records is narrowed to the slots recovered from this shard, so a restore skips all other keys.
 
         Raises: `Corruption` if a result differs from `agreed`, the trial that the operator has confirmed.
         """
@@ -222,7 +230,7 @@ def _describe_outdated(slots: SlotRanges) -> str:
 
 
 def _keys_in(records: Records, slots: SlotRanges) -> int:
-    """Returns the number of a state's records in the `slots`, without the pages of collections."""
+    """Returns the number of keys that `records` holds in `slots`. Pages of collections are not counted."""
     keys = (
         key for key, _ in records.scan(TABLE_DATA, table_end(TABLE_DATA)) if namespace_of(key) not in PAGE_NAMESPACES
     )

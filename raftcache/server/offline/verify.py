@@ -46,7 +46,7 @@ DISK = ReadOnlyDisk()
 
 
 class DamageVerdict(IntEnum):
-    """What it takes to get a working node from a data directory, from best to worst. The worst damage decides."""
+    """The kinds of repair that a data directory may need, from mildest to worst. The worst damage decides."""
 
     SOUND = 0
     REPAIRS_ITSELF = 1
@@ -147,7 +147,7 @@ class DataDirectoryCheck:
         return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
     def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
-        """Checks a replica's checkpoint for damage, and reports up to which index it and the log reach."""
+        """Checks a replica's checkpoint for damage, and reports the last index of the checkpoint and of the log."""
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
         checkpoint = self._check_state(directory)

@@ -25,7 +25,7 @@ class AuditOutput:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._writers: dict[str, LineWriter] = {}
-        """The writer for each of the two file names. It is created with its first line."""
+        """The writers of the two audit logs, by file name. Each is created when its first line is written."""
 
     def write(self, kind: AuditKind, line: str) -> None:
         """Queues one line of the given kind. It never blocks; a line that cannot be written is counted in `lost`."""

@@ -10,7 +10,10 @@ T = TypeVar("T")
 
 
 async def bind_listener(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
-    """Calls `start` with the host and port of `address`. Raises: `ConfigError`, naming `setting`, on `OSError`."""
+    """Starts a listener by calling `start` with the host and port of `address`.
+
+    Raises: `ConfigError` if `start` raises `OSError`. The message names `setting` as the source of the address.
+    """
     try:
         return await start(*parse_address(address))
     except OSError as error:

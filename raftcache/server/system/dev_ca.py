@@ -67,7 +67,7 @@ def create_authority(
 ) -> IssuedCertificate:
     """Makes the authority's certificate and key in `directory`, which is created with mode 0700 if it does not exist.
 
-    Raises: `ConfigError` where one is there already and `force` is not set, or the directory cannot be written.
+    Raises: `ConfigError` if either file exists and `force` is not set, or if the directory cannot be written.
     """
     now = now or datetime.now(UTC)
     certificate_path, key_path = directory / AUTHORITY_CERTIFICATE, directory / AUTHORITY_KEY

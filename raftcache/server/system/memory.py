@@ -79,7 +79,9 @@ class MemoryMonitor:
         return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE if pages else 0  # resident, but for files
 
     def _read_cgroups(self) -> None:
-        """Recomputes the memory limit from the cgroups' files, and how much of it other processes leave to this one."""
+        """Recomputes the memory limit from the cgroups' files. Also recomputes this process's share: the limit minus
+        the memory that other processes in the cgroup use.
+        """
         self._read_ns = self._clock.monotonic_ns()
         self.limit_bytes = self._own_bytes_max = self._bytes_max
         for directory, version in self._cgroups:
@@ -93,8 +95,8 @@ class MemoryMonitor:
 
 
 def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, CgroupLayout]]:
-    """Yields the mounted directory and the layout of the process's cgroup for `controller`, and of each of its
-    ancestors; see cgroups(7). `process` is its folder in /proc.
+    """Yields `(directory, layout)` for the process's cgroup of `controller`, and for each ancestor of that cgroup; see
+    cgroups(7). `process` is the process's directory in /proc.
     """
     paths: dict[CgroupLayout, Path] = {}
     for line in _read_text(process / "cgroup").splitlines():
@@ -135,9 +137,9 @@ def _trim_heap() -> None:
 def map_large_blocks() -> None:
     """Makes glibc allocate blocks of 1 MiB or more with mmap from now on, so that their untouched pages cost nothing.
 
-    LMDB allocates 3 MiB for each environment and touches little of it. Once one was closed, glibc would take these
-    blocks from its heap and fill them with zeros. mmap makes other large blocks slower, so only a node with many
-    replicas asks for it.
+    LMDB allocates 3 MiB for each environment and touches little of it. By default, after any environment has been
+    closed, glibc takes such blocks from its heap and fills them with zeros. mmap slows other large allocations, so only
+    a node with many replicas calls this function.
     """
     m_trim_threshold, m_mmap_threshold = -1, -3  # mallopt(3)
     with contextlib.suppress(OSError, AttributeError):

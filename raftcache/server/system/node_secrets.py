@@ -19,7 +19,7 @@ DIGEST_VARIABLE = "RAFTCACHE_ADMIN_TOKEN_DIGEST"
 that one token, because any of them may get a connection to a shared port.
 """
 BOOTSTRAP_TOKEN_BYTES_MIN = 32
-"""The least length of a bootstrap token. Guessing tokens is not slowed down, so it needs 128 bits, which are 32
+"""The minimum length of a bootstrap token. Guesses are not rate-limited, so a token needs 128 bits, which are 32
 hexadecimal digits.
 """
 
@@ -44,7 +44,7 @@ def write_admin_token(data_dir: str) -> str:
 
 
 def read_bootstrap_token(path: str) -> str:
-    """Returns the hash of the token in the file `path`, without the white space around it.
+    """Reads the token from the file `path`, strips the white space around it, and returns its hash.
 
     Raises: `ConfigError` if the file cannot be read, or does not hold one word of enough ASCII characters.
     """

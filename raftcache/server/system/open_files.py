@@ -11,14 +11,16 @@ import resource
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE
 
 PEER_AND_ADMIN_FILES_MAX = 384
-"""The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on three ports, for
-TLS handshakes in progress (72, two files each) and connections that wait for one (48)."""
+"""The file descriptors that are reserved for connections at their limits: 128 for other nodes, 64 for probes, and 192
+for TLS on three ports. TLS needs two for each of 72 handshakes in progress, and 48 for connections that wait for a
+handshake.
+"""
 LINK_SHARE = 16
-"""One in this many of the descriptors that are free after recovery is reserved for the links between nodes."""
+"""The links between nodes get `1 / LINK_SHARE` of the file descriptors that are free after recovery."""
 LINK_FILES_MAX = 2048
 """The most descriptors that are reserved for links: one to and one from each of 1,024 nodes."""
 STORAGE_SHARE = 8
-"""One in this many of the descriptors that are free after recovery is reserved for storage. That is 125 of the usual
+"""Storage gets `1 / STORAGE_SHARE` of the file descriptors that are free after recovery. That is 125 of the usual
 1,024, enough for 40 new shards.
 """
 STORAGE_FILES_MAX = 4096
@@ -43,7 +45,7 @@ def open_states_max(limit: int) -> int:
 
 
 def for_clients(limit: int) -> int:
-    """Returns the number below which file descriptors may go to client connections."""
+    """Returns the lowest file descriptor that client connections may not use. `limit` is the limit on open files."""
     # The kernel returns the lowest free number, which tells how many are in use.
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)

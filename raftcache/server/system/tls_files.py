@@ -73,7 +73,7 @@ def _authorities_of(tls: TlsSection, port: str) -> list[x509.Certificate]:
 def _user_rule(
     tls: TlsSection, *, own: list[x509.Certificate], peer_authorities: list[x509.Certificate]
 ) -> CertificateUserRule:
-    """Returns the rule by which clients' certificates name users, on a node whose ports have the certificates `own`."""
+    """Returns the rule that maps a client certificate to a user. `own` are the certificates of this node's ports."""
     from cryptography.hazmat.primitives.serialization import Encoding
 
     authorities = [each.issuer for each in own] + [each.subject for each in peer_authorities]
@@ -86,8 +86,9 @@ def _user_rule(
 
 
 def _refuse_shared_authority(of_clients: list[x509.Certificate], of_peers: list[x509.Certificate]) -> None:
-    """Raises `ConfigError` if the peer port trusts an authority that signs clients' certificates, directly or through
-    an intermediate one. The authority of `raftcache certs` may be shared, because it never gives a client serverAuth.
+    """Raises `ConfigError` if the peer port trusts a CA that signs client certificates, directly or through an
+    intermediate CA. A client could then act as a node. The CA of `raftcache certs` is exempt, because its client
+    certificates never have the key usage serverAuth.
     """
     from raftcache.server.system.dev_ca import AUTHORITY_NAME
 

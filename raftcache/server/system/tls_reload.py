@@ -32,8 +32,8 @@ _Stamp = tuple[tuple[int, int, int], ...]
 
 
 class _ReloadedContext(ssl.SSLContext):
-    """A server's TLS context that only passes each new connection to `current`, which a reload replaces. It is for
-    servers that keep the context that they were started with.
+    """A server's TLS context that delegates each new connection to the context `current`. A reload replaces `current`,
+    so it works even for servers that cannot change their context after they start.
     """
 
     current: ssl.SSLContext
@@ -56,7 +56,7 @@ class CertificateReloader:
     def __init__(self, tls: TlsSection, clock: Clock) -> None:
         """Loads the files that `tls` names. Changes are noticed only after `watch`. Raises: `ConfigError`."""
         self.ports: dict[str, ClientPortTls] = {}
-        """The configuration of each port for clients that has TLS, by its name in `[listen]`, including `admin`."""
+        """The TLS configuration of each client or admin port that uses TLS, by the port's name in `[listen]`."""
         self.peer: PeerTls | None = None
         """The contexts for connections between nodes, or None if those have no TLS."""
         self._files = tls_files(tls)

@@ -31,7 +31,7 @@ NAME_BYTES_MAX = 64
 
 
 class ClientGroup(Struct, frozen=True):
-    """What the connections that the console shows in one row have in common."""
+    """The fields by which the console groups connections into rows."""
 
     host: str
     protocol: str
@@ -127,8 +127,8 @@ async def fetch_clients(node: Node) -> Document:
 
 
 def without_private(document: Document, may_see: Callable[[int], bool]) -> Document:
-    """Returns the document of /api/v1/clients as one viewer may see it. A key or a client's name becomes text if
-    `may_see` is true for the id of its user, and otherwise None.
+    """Returns the document of /api/v1/clients as one viewer may see it. Each key and client name is converted to text
+    if `may_see(user_id)` is true for its row, and is otherwise replaced by None.
     """
 
     def shown(row: Document, private: str) -> Document:

@@ -20,7 +20,7 @@ Document = dict[str, Any]
 
 EVENTS_MAX = 100
 ENDED_JOBS_MAX = 10
-"""The ended jobs that the console shows. They fill a screen; `raftcache jobs list --ended` has more."""
+"""The most ended jobs that the console shows: one screenful. `raftcache jobs list --ended` shows more."""
 
 
 async def fetch_cluster(node: Node) -> Document:

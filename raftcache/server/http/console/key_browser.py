@@ -37,7 +37,9 @@ KEYS_MAX = 50
 SHARD_KEYS_MIN = 4
 """The fewest keys that one shard is asked for, however many shards there are."""
 ROUNDS_MAX = 8
-"""How often the shards are asked to fill one page. Large values and many granted prefixes each take further rounds."""
+"""The most rounds of requests to the shards for one page of keys. A page needs several rounds if values are large, or
+if the user's rights cover many separate prefixes.
+"""
 RPCS_MAX = 2
 """How many RPCs the key browser of one node has in flight, so that many viewers cannot slow down a leader."""
 LEADER_TIMEOUT_NS = 5 * NS_PER_SECOND
@@ -142,7 +144,7 @@ class KeyBrowser:
 
 
 def _key_document(key: KeySummary) -> Document:
-    """Returns a key's summary as JSON, with the id by which its value is asked for."""
+    """Returns a key's summary as JSON. The browser uses its `id` to request the key's value."""
     return {
         "id": key.stored_key.hex(),
         "key": abbreviated(key.stored_key, PLAIN_KEY_BYTES_MAX),

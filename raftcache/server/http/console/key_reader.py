@@ -28,7 +28,9 @@ from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 READ_BYTES_MAX = 1 << 20
 """One request stops reading values or pages once they have this many bytes, which takes about a millisecond."""
 VALUE_BYTES_MAX = 16 << 10
-"""The bytes of a value, or of its elements, at which a response ends. They take a few milliseconds to escape."""
+"""A response ends once it holds this many bytes of a value or of a collection's elements. Escaping so many bytes takes
+a few milliseconds.
+"""
 ELEMENTS_MAX = 50
 """The most elements of a collection in one response."""
 ELEMENT_BYTES_MAX = 1 << 10
@@ -62,7 +64,9 @@ class ListingRequest(Struct):
 
 
 class KeyListing(Struct):
-    """Some keys in ascending order, and the stored key at which their listing continues, or None at its end."""
+    """One page of keys, ascending. `next_key` is the stored key at which the next page begins, or None on the last
+    page.
+    """
 
     keys: list[KeySummary]
     next_key: bytes | None
@@ -85,7 +89,9 @@ class ValuePreview(Struct):
     """The number of the first byte or element after this part."""
     value: str | None = None
     elements: list[tuple[str, str]] | None = None
-    """Each element's field, position, score or id, with its content."""
+    """A (label, content) pair for each element. The label is a hash's field, a sorted set's score or a stream's id, and
+    otherwise the element's position.
+    """
 
 
 CONSOLE_KEYS = Rpc(123, ListingRequest, KeyListing, timeout_ms=3000)

@@ -31,7 +31,9 @@ WINDOW_SECONDS = 5
 WINDOWS_MAX = 120
 HOT_KEYS_MAX = 10
 NAMESPACE_WINDOWS = 12
-"""The windows over which a namespace's rates are averaged: a minute, so that a quiet one has a hit ratio too."""
+"""The number of time windows over which a namespace's rates are averaged. They span a minute, so that even a rarely
+used namespace has a hit ratio.
+"""
 
 _Counted = TypeVar("_Counted")
 _RATE = "operations_per_second"
@@ -39,7 +41,7 @@ _ACTIVITIES = ("hits", "misses", "evictions", "expirations")
 
 
 class WindowedCounts(Generic[_Counted]):
-    """Keeps how much some growing counters have increased in each of the latest windows of time."""
+    """Records the increase of a set of counters in each of the last `windows_max` time windows."""
 
     def __init__(self, windows_max: int) -> None:
         self._totals = Counter[_Counted]()
@@ -202,8 +204,8 @@ def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) 
 
 
 async def fetch_cluster_load(node: Node) -> Document:
-    """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. Its keys are
-    bytes, which JSON cannot encode, so it must pass `with_key_names` before anybody sees it.
+    """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. The hot keys are
+    bytes, which JSON cannot encode, so pass the document through `with_key_names` before serving it.
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
@@ -248,9 +250,8 @@ async def fetch_cluster_load(node: Node) -> Document:
 
 
 def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool]) -> Document:
-    """Returns the document of /api/v1/load with its hot keys as one viewer may see them: as text if
-    `is_visible(namespace, key)`, and otherwise as None. For a key of a dropped namespace, `is_visible` gets "" as the
-    namespace.
+    """Returns the document of /api/v1/load for one viewer. Each hot key is converted to text if `is_visible(namespace,
+    key)`, and otherwise replaced by None. For a key of a dropped namespace, `namespace` is "".
     """
     hot_keys = [
         each

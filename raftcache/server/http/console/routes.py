@@ -95,7 +95,7 @@ class WebConsole:
         return web.Response(body=self._files[path], content_type=_FILES[path][1], charset="utf-8")
 
     async def _show_document(self, cached: "CachedDocument", request: web.Request) -> web.Response:
-        """Responds with a JSON document, in which only the keys that the caller may see are named."""
+        """Responds with the `cached` JSON document, without the key names that the caller may not see."""
         # Shielded, because other requests wait for the same document if this one is cancelled.
         status, document = await asyncio.shield(cached.get())
         await connection_of(request).server.wait_for_turn()
