@@ -69,8 +69,8 @@ class Network(Protocol):
         """Returns whether this node has a working connection to `node`."""
 
     def drops_connections(self, node: NodeId) -> bool:
-        """Returns whether new connections to `node` fail, as the one for a recent snapshot did. A firewall may still
-        let an older connection pass.
+        """Returns whether a recent attempt to open a snapshot connection to `node` got no reply. A firewall may block
+        new connections while an older one still works.
         """
         ...
 
@@ -105,8 +105,8 @@ class Network(Protocol):
     ) -> None:
         """Starts to present this node to its peers as a member of its cluster.
 
-        It tells them its `boot_ids`, and the position up to which its log and votes are `durable`; see
-        `storage.boot_ids`. `feature_level` returns the cluster's feature level.
+        The peers are told this node's boot id and disk position; see `storage.boot_ids`. `durable` returns that
+        position: how far the log and the votes are durable. `feature_level` returns the cluster's feature level.
         """
         ...
 
@@ -149,7 +149,7 @@ class Env:
     """Ends the process at once, with the given reason. It is called when going on could lose or invent data."""
     observer: Observer
     timers: Timers = field(default_factory=Timers)
-    """The count of ticks, and the periodic work. The engine advances it."""
+    """Counts the ticks and runs the periodic work. The engine advances it."""
     activity: ActivityCounters = field(default_factory=ActivityCounters)
     """The hits, misses, evictions and expirations that this node has counted in each namespace."""
     cores: int = 1

@@ -34,7 +34,7 @@ class Consistency(IntEnum):
 
 @dataclass(slots=True, eq=False)
 class ResponseBudget:
-    """Limits the bytes that are read for all requests of one forwarded payload together."""
+    """Limits the total bytes read for a batch of requests that another node has forwarded in one message."""
 
     bytes_left: int
     is_congested: Callable[[], bool]
@@ -92,8 +92,8 @@ class Request:
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
     namespaces_epoch: int = ANY_EPOCH
-    """The epoch of the list in which the operation's namespace was looked up. The router gives a request without one
-    the node's current epoch. So a write that may be submitted later than its lookup must set this.
+    """The epoch of the namespace list in which the operation's namespace was looked up. If it is not set, the router
+    fills in the node's current epoch. So a write that may wait between lookup and submission must set it.
     """
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the forwarding node's. It is empty if there is none."""
@@ -108,9 +108,9 @@ class Request:
     caller gets the error.
     """
     shard_time_ms: int = 0
-    """The shard's time by which a read judges expiry, or 0 if it is not fixed yet. At a follower it is the time that
-    the leader sent with the read index. At a leader it is the time at which the read was deferred until a log entry is
-    applied, so that it is not deferred again and again.
+    """The shard time at which a read checks keys for expiry, or 0 if it is not fixed yet. A follower uses the time that
+    the leader sent with the read index. A leader fixes the time when it defers the read until a log entry is applied;
+    otherwise the read could be deferred again and again.
     """
     replica: ReplicaId = NO_REPLICA
     """The replica on this node in whose queues the request waits, or `NO_REPLICA`."""

@@ -9,8 +9,8 @@ MIB = 1 << 20
 
 @dataclass(slots=True, frozen=True)
 class EngineSettings:
-    """The sections of the configuration by which a node runs its replicas, and the limits that no setting names: the
-    server derives those from its memory, or only tests vary them.
+    """The settings with which a node runs its replicas: sections of the configuration, and limits that users cannot
+    configure. The server derives some of these limits from its memory, and only tests vary the others.
     """
 
     raft: RaftSection = field(default_factory=RaftSection)
@@ -28,8 +28,8 @@ class EngineSettings:
     """The maximum number of watch cursors on a node. A watcher of one key has one cursor, and any other has one for
     each shard, so this allows 10,000 prefixes over 16 shards."""
     retained_bytes_min: int = 32 << 20
-    """A replica takes a checkpoint when its previous one keeps an eighth of the state's size from being reused, but
-    not for less than this many bytes.
+    """A replica takes a new checkpoint once the previous checkpoint keeps too many bytes from being reused. The
+    threshold is an eighth of the state's size, but at least this value.
     """
     split_batch_bytes: int = 128 << 10
     """The cost (see `SplitCopyTracker`) of the records that a split copies in one batch: some 120 small ones. Requests

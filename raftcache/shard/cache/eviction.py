@@ -36,22 +36,24 @@ from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 SLACK_KEYS: Final = 4096
 """A shard's writes stall when a namespace has grown this many keys beyond the shard's share of its quota."""
 SLACK_BYTES: Final = 4 << 20
-"""A shard's writes stall when a namespace has grown this many bytes beyond the shard's share of its quota. It is more
-than arrives during one round of eviction, unless clients fill whole entries.
+"""A shard's writes stall when a namespace has grown this many bytes beyond the shard's share of its quota. Clients
+write less than this during one round of eviction, unless their writes fill whole log entries.
 """
 VICTIMS_MAX: Final = 2048
-"""The most victims in one `Evict`. With the longest stored keys, that is a megabyte."""
+"""The most keys that one `Evict` command names. With the longest stored keys, the command is a megabyte."""
 VICTIMS_BYTES_MAX: Final = 4 << 20
 """The most record bytes that one `Evict` removes. Each victim's record is read and verified."""
 VICTIMS_MIN: Final = 32
-"""Evicting fewer keys than this waits for the next tick, unless they are 1 % of the shard's share of the quota. An
-`Evict` command itself costs as much as several victims.
+"""The fewest excess keys that are evicted without waiting for the next tick. If 1 % of the shard's quota share is
+fewer, that is enough. Keys are batched because an `Evict` command itself costs as much as evicting several.
 """
 BACKLOG_VICTIMS: Final = 128
-"""The most victims in one `Evict` beyond those that make up for new growth. They take each replica a millisecond."""
+"""How many keys one `Evict` may remove to reduce an old excess, on top of those that offset new growth. Evicting this
+many takes each replica a millisecond.
+"""
 LEARNED_PER_VICTIM: Final = 4
-"""An eviction order that is still warming up yields one victim for this many keys that it has loaded. This limit delays
-writes only until the next tick, because the replica that supplies the order may be slow or gone.
+"""While an eviction order is warming up, it must load this many keys for each key that is evicted. If writes stall, the
+next tick ignores this limit, because the replica that supplies the order may be slow or gone.
 """
 
 
@@ -63,9 +65,11 @@ class EvictionProgress:
 
     term: Term
     base_keys: int = UNLIMITED
-    """The number of keys from which growth is counted: the share, or the lowest usage while the share was exceeded."""
+    """The baseline for measuring growth in keys. It is the share or, while the share is exceeded, the lowest usage
+    seen.
+    """
     base_bytes: int = UNLIMITED
-    """The number of bytes from which growth is counted: the share, or the lowest usage while the share was exceeded."""
+    """Like `base_keys`, but in bytes."""
     in_flight: bool = False
     failed: bool = False
     """Whether the last `Evict` failed. The next one then waits for a tick, to avoid a busy loop."""
@@ -74,7 +78,7 @@ class EvictionProgress:
     no writes are queued.
     """
     awaits_caches: bool = False
-    """Whether clients had all of the last victims in their caches, so that nothing is tried before the next tick."""
+    """Whether all keys last chosen for eviction were in client caches. If so, eviction waits for the next tick."""
     lacked_victims: bool = False
     """Whether the last `Evict` found fewer victims than it needed."""
 
@@ -206,8 +210,8 @@ class Evictor:
 
 
 def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
-    """Returns up to `most` keys to evict, expired ones first, and whether they were chosen from all keys of the
-    namespace. With `urgent`, an eviction order that is still warming up yields as many as it can.
+    """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
+    considered)`. `urgent` lifts the limit `LEARNED_PER_VICTIM`, which applies while the eviction order is warming up.
 
     Raises: `Corruption` or `StateLost` if the state is damaged.
     """

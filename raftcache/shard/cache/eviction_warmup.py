@@ -40,7 +40,7 @@ STEP_KEYS: Final = 256
 STEP_BYTES: Final = 2 << 20
 """The most record bytes that one warm-up step reads."""
 EXPORT_IDLE_NS: Final = 30_000 * NS_PER_MS
-"""An export of an eviction order is dropped when the other node has requested no page for this long."""
+"""The transfer of an eviction order to another node is dropped when that node has requested no page for this long."""
 
 _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
     Eviction.LRU: EvictionPolicy,
@@ -88,8 +88,8 @@ class EvictionWarmup:
         Invariant: if there are any, one step or one request is under way for the first.
         """
         self._exports: dict[tuple[ReplicaId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
-        """Maps a remote replica and the order that it is copying to an iterator over the remaining keys, and the time
-        of its last request.
+        """The orders that remote replicas are copying. It maps `(remote replica, order)` to `(iterator over the
+        remaining keys, monotonic time of the last request)`.
         """
 
     def tick(self) -> None:

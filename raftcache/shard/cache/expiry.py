@@ -29,7 +29,7 @@ from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
 
 KEYS_PER_ENTRY: Final = 64
-"""The usual number of keys that one log entry removes. They take each replica half a millisecond."""
+"""The usual number of keys that one log entry removes. A replica needs half a millisecond to remove them."""
 BYTES_PER_ENTRY: Final = 1 << 20
 """The most record bytes that one log entry removes, estimated from the namespace's average. Each record is read and
 verified before it is removed.
@@ -40,9 +40,9 @@ REMOVALS_PER_TICK: Final = 512
 s.
 """
 PROPOSE_TIME_EVERY_MS: Final = 10_000
-"""The interval at which an idle shard with expiring keys proposes an entry that only carries the time. Restarted
-replicas learn the shard time from it, and the log learns of a wall clock that was set. A quiesced shard does so only
-for these two reasons, or when a voter's clock has drifted (`clock_sync`).
+"""The interval at which an idle shard with expiring keys proposes an entry that only carries the time. The entry tells
+restarted replicas the shard time, and records any adjustment of the wall clock. A quiesced shard proposes it only after
+such a restart or adjustment, or when a voter's clock has drifted (`clock_sync`).
 """
 TIME_OF_DAY_AHEAD_MS_MAX: Final = 1_000
 """How far the time of day in a quiesced shard's log may be ahead of the wall clocks. After an outage, keys expire that
@@ -136,8 +136,9 @@ class KeyExpirer:
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
-        """Returns whether the last entry's time of day, plus the time since, still agrees with the voters' wall clocks.
-        If not, an idle leader must log a new one, because an outage is measured from it.
+        """Returns whether the last entry's time of day, plus the time elapsed since, agrees with the voters' wall
+        clocks. If not, an idle leader must log the time again, because the length of an outage is measured from the
+        last logged time.
         """
         now_ns = self._clock.monotonic_ns()
         carried_ms = machine.time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms

@@ -11,7 +11,7 @@ from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation, QuotaShare
 
 WANTED_FOR_MS: Final = 10_000
-"""For how long a write that its quota refused is reported as demand, because its client may try again."""
+"""A write that was refused for lack of quota is reported as demand for this long, because its client may retry."""
 
 
 @dataclass(slots=True)
@@ -54,7 +54,9 @@ def node_usage(env: Env, registry: ReplicaRegistry, leaders_only: bool) -> Names
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[NamespaceTotals, int, int]:
-    """Returns the totals of the namespace `number`, and the bytes and the keys of quota that a recent write lacked."""
+    """Returns `(totals, wanted bytes, wanted keys)` for the namespace `number`. The wanted amounts are the quota that a
+    recent write lacked, or 0.
+    """
     totals, demand = namespaces.totals(number), namespaces.demand[number]
     if now_ms - demand.wanted_ms < WANTED_FOR_MS:
         return totals, demand.wanted_bytes, demand.wanted_keys

@@ -19,10 +19,12 @@ from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.operations import CollectGarbage, Result
 
 PAGES_PER_ENTRY_MIN: Final = 256
-"""The pages that one log entry deletes while little garbage waits. That takes each replica about 2 ms."""
+"""The number of pages that one log entry deletes while the backlog of unused pages is small. Deleting them takes each
+replica about 2 ms.
+"""
 
 PAGES_PER_ENTRY_MAX: Final = 4096
-"""The most pages that one log entry deletes. It is as many as one commit of clients can add by default, so that garbage
+"""The most pages that one log entry deletes. By default one commit of client writes can add just as many, so garbage
 cannot grow faster than it is deleted.
 """
 

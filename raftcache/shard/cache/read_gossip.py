@@ -26,7 +26,7 @@ from raftcache.shard.rpc.messages import GOSSIP_READS, KeysRead
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
 SAMPLE_KEYS_PER_TICK: Final = 1024
-"""The most reads on this node that are sent to followers per tick: 10,000 a second. Sending all would make reads a
+"""The most read keys that this node reports to followers per tick: 10,000 a second. Reporting all would make reads a
 tenth slower.
 """
 MESSAGES_IN_FLIGHT_MAX: Final = 8
@@ -34,7 +34,7 @@ MESSAGES_IN_FLIGHT_MAX: Final = 8
 
 
 class ReadGossip:
-    """Sends the keys that this node's replicas have read to the other replicas, and applies the reads that they send."""
+    """Exchanges lists of recently read keys with other nodes, so that a read counts in every replica's eviction order."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._rpc = env.rpc
@@ -64,7 +64,9 @@ class ReadGossip:
         hits.clear()
 
     def _buffer(self, replica: Replica, namespace: int, keys: list[bytes], *, to_followers: bool) -> None:
-        """Buffers `keys` for the leader, and with `to_followers` for all other replicas. A full message is sent."""
+        """Buffers `keys` for the leader, and with `to_followers` for all other replicas. The buffer is sent whenever it
+        reaches `KEYS_PER_MESSAGE` keys.
+        """
         for at in range(0, len(keys), KEYS_PER_MESSAGE):
             some = keys[at : at + KEYS_PER_MESSAGE]
             self._reads.setdefault((replica, namespace, to_followers), []).extend(some)
@@ -94,7 +96,7 @@ class ReadGossip:
         self._in_flight[node] -= 1
 
     def on_keys_read(self, message: list[KeysRead]) -> None:
-        """Counts keys that another node has read as used in this node's replicas. It serves the RPC `GOSSIP_READS`."""
+        """Serves `GOSSIP_READS`: tells the local replicas' eviction policies which keys another node has read."""
         for read in message:
             replica = self._registry.replicas.get(read.replica)
             if replica is None or replica.machine is None:

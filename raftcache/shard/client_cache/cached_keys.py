@@ -22,7 +22,9 @@ from raftcache.time_budget import WorkBudget
 HOLDERS_MAX: Final = 256
 """The most clients that may cache one key. Asking so many to drop it takes the leader about 10 ms."""
 RECALL_KEYS_MAX: Final = 4096
-"""The most keys in one recall. With the longest keys, it has half the 4 MiB that gRPC clients accept by default."""
+"""The most keys in one recall message. With the longest keys, the message takes half of the 4 MiB that gRPC clients
+accept by default.
+"""
 RECALLS_PER_TICK: Final = 8192
 """The most copies that one node recalls key by key between two ticks, which takes about 10 ms."""
 FREED_COPY_WORK_BYTES: Final = 256
@@ -30,8 +32,8 @@ FREED_COPY_WORK_BYTES: Final = 256
 COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
-"""A recalled key may not be cached during a cooldown. That doubles if the key is recalled again within this time after
-its last cooldown has ended.
+"""A key's cooldown doubles if the key is recalled again within this time after its last cooldown ended. The *cooldown*
+is the time after a recall in which no client may cache the key.
 """
 COOLDOWNS_MAX: Final = 65_536
 """The most cooldowns of recalled keys that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest.
@@ -170,8 +172,8 @@ class CachedKeyTable:
                 self.remove(delegation, now_ns)
 
     def remove(self, delegation: Delegation, now_ns: int) -> None:
-        """Forgets `delegation`. Call it only when the client can no longer serve its copies, or this leader writes no
-        more. Their keys count as cached until `free_some` frees them.
+        """Forgets `delegation`. Its keys count as cached until `free_some` frees them. Call this only when the client
+        can no longer serve its copies, or this leader proposes no more writes.
         """
         if delegation.client.delegations.pop(delegation.id, None) is not None:
             del self.delegations[delegation.client]

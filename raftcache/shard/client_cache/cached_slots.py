@@ -30,7 +30,7 @@ class CachedSlots:
         """The slots that this leader has listed in the log as cached. It lets clients cache keys only in these."""
         self.is_proposing = False
         self.has_failed = False
-        """Whether proposing the list of cached slots has failed since the last tick. A retry waits for the next."""
+        """Whether a proposal of the cached slots has failed since the last tick. A retry waits for the next tick."""
         self._is_confirmed = not self.inherited
         """Whether the log's latest list of cached slots is known to equal `recorded`."""
         self._inherited_ms = ownership.delegation_ms

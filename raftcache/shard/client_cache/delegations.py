@@ -25,21 +25,25 @@ RETRY_MS: Final = {
     "disabled": 5_000,
     "unavailable": 200,
 }
-"""Each reason for which a client may not cache a key, with the usual time after which it may ask again."""
+"""Maps each reason for refusing to let a client cache a key to the default delay before the client may ask again."""
 CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
 NODE_UNSENT_BYTES_MAX: Final = 32 << 20
 """Requests to cache a key are refused while this many bytes in all wait to be sent to the node's caching clients."""
 SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * NS_PER_MS
-"""A client counts as slow if it takes longer to confirm that it has dropped keys. Some tens of writes take as long."""
+"""A client counts as slow if it takes longer than this to acknowledge a recall. This is the duration of some tens of
+writes.
+"""
 SLOW_RECALLS_MAX: Final = 2
-"""A client that is slow to drop keys so many times in a row must stop caching. Once may be a garbage collection."""
+"""A client must stop caching after this many slow recalls in a row. A single slow recall may be due to a garbage
+collection.
+"""
 SLOW_PENALTY_NS: Final[int] = 60_000 * NS_PER_MS
 """How long a client may cache nothing from this node after it was repeatedly slow to drop keys."""
 
 
 @dataclass(slots=True)
 class GrantNotice:
-    """Tells a client that it may serve its cached copies for `valid_ms` after its own clock reading `extend_at`."""
+    """Tells a client that it may serve its copies until `valid_ms` after `extend_at`, a time on the client's clock."""
 
     extend_at: float
     valid_ms: int
@@ -81,7 +85,7 @@ CacheNotice = GrantNotice | CopyNotice | RecallNotice | RefusalNotice
 
 
 class CacheUsage:
-    """What one caching client, all those of one user, or all those of a node take of the node's resources."""
+    """The node's resources that caching clients use. It is counted per client, per user, and for the whole node."""
 
     def __init__(self) -> None:
         self.clients = 0
@@ -100,7 +104,9 @@ class CacheTotals(CacheUsage):
         super().__init__()
         self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
-        """The number of recalled keys whose cooldown (a time without copies) the leaders remember."""
+        """The number of cooldowns that the leaders track. A cooldown is the time after a recall during which no client
+        may cache the key.
+        """
         self.recalls = 0
         self.recalls_in_tick = 0
         self.revocations = 0
@@ -191,8 +197,11 @@ class CachingClient:
         )
 
     def _has_share(self, *, by_user: int, total: int, limit: int) -> bool:
-        """Returns whether the client's user may take more of a resource of the node. With access control, a user may
-        take four fifths of what the others leave of `limit`, so that none can shut the others out.
+        """Returns whether the client's user may take more of a resource, of which it uses `by_user` and all users
+        together use `total`.
+
+        With access control, a user may take four fifths of the part of `limit` that other users do not use. So no user
+        can shut the others out.
         """
         return 5 * by_user < 4 * (limit - total + by_user) if self._has_user else total < limit
 
@@ -226,9 +235,13 @@ class Delegation:
         self.expires_ns = 0
         """From this time on, the client certainly answers no reads of the shard from its cache."""
         self.is_ending = False
-        """Whether the client was told to drop all copies, or has done so. It then gets no more time or copies."""
+        """Whether the client was told to drop all copies, or has done so. The delegation is then no longer extended,
+        and gets no new copies.
+        """
         self.keys: dict[bytes, int] = {}
-        """Maps each key that the client caches to 0, and each that it still waits for to the number of its request."""
+        """The keys that the client caches or has requested. A cached key maps to 0, and a key that the client still
+        waits for maps to the request's number.
+        """
         self.recalls: deque[RecallNotice] = deque()
         """The unacknowledged recalls, oldest first."""
         self.recalls_sent = 0

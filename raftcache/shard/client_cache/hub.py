@@ -20,11 +20,11 @@ from raftcache.time_budget import WorkBudget
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""
 NAMESPACE_PAUSE_NS: Final[int] = 15_000 * NS_PER_MS
-"""How long clients may cache no key of a namespace whose copies have held up its eviction. It is five times the longest
-delegation, so that eviction has most of that time to catch up even if a client does not respond.
+"""How long client caching is paused for a namespace after its copies have delayed eviction. It is five times the
+longest delegation, so that eviction has most of the pause to catch up even if a client does not respond.
 """
 FETCH_BYTES_PER_TURN: Final = 1 << 20
-"""The work that a node may spend on caching clients in one event-loop iteration: 256 small keys, or a large value."""
+"""A node's work budget for serving client caches in one event-loop iteration: 256 small keys, or one large value."""
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class ClientCacheHub:
         self._on_keys_read = on_keys_read
         self._budget = WorkBudget(self._clock, FETCH_BYTES_PER_TURN)
         self._paused_until_ns: dict[int, int] = {}
-        """Until when this node's clients may cache no key of a namespace, by the number of the namespace."""
+        """The time until which client caching is paused on this node, by namespace number."""
         self._busy: dict[CacheLeader, None] = {}
         self._to_flush: dict[CachingClient, None] = {}
 
@@ -71,8 +71,8 @@ class ClientCacheHub:
         token: bytes,
         previous_token: bytes,
     ) -> CachingClient:
-        """Registers a caching client of `user` under its secret `token`. `send` gets its notices, each with the id of
-        its delegation. `previous_token` names the client's last stream, whose copies now count as dropped.
+        """Registers a caching client of `user` under the client's secret `token`. `send` delivers (delegation id,
+        notice) pairs to the client. `previous_token` names the client's last stream, whose copies now count as dropped.
 
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
@@ -137,7 +137,8 @@ class ClientCacheHub:
 
     def on_elected(self, replica: Replica, elected_ns: int) -> None:
         """Makes a new leader delay writes to keys that clients of earlier leaders may still cache. Call it when the
-        leader has applied an entry of its term, and before it proposes a write. It must have led at `elected_ns`.
+        leader has applied an entry of its term, and before it proposes a write. `elected_ns` must be a time at which
+        `replica` was already the leader.
         """
         if replica.shard in self.leaders:
             self._remove_leader(self.leaders[replica.shard])
@@ -167,8 +168,8 @@ class ClientCacheHub:
                 leader.copies.end(delegation, "written", now_ns)
 
     def prepare_transfer(self, replica: Replica, start: Callable[[], None]) -> None:
-        """Calls `start`, which should transfer the leadership of `replica`: at once if no client caches its keys, and
-        otherwise when they have dropped them, or after half a second. It is not called if the leadership is lost first.
+        """Calls `start` as soon as no client caches keys of `replica`, or after half a second at the latest. `start`
+        should transfer the replica's leadership. It is not called if the leadership is lost first.
         """
         leader = self.leader_of(replica)
         if leader is None:

@@ -55,7 +55,7 @@ FETCH_WORK_BYTES: Final = 4096
 SHRINK_EVERY_NS: Final[int] = 60_000 * NS_PER_MS
 """How often a leader removes the slots that have no copies from the replicated list of cached slots."""
 CACHING_PAUSE_NS: Final[int] = 2_000 * NS_PER_MS
-"""How long clients may cache no key of a shard after they were told to drop all for a split or a leader transfer."""
+"""How long client caching of a shard stays off after a split or a leader transfer has recalled all copies."""
 TRANSFER_WAIT_NS: Final[int] = 200 * NS_PER_MS
 """How long a leader transfer waits for clients to drop their copies, and then again for the log to record that."""
 
@@ -79,7 +79,7 @@ class _Extension:
 
     delegation: Delegation
     extend_at: float
-    """The client's clock when it asked."""
+    """The time of the request on the client's clock."""
     arrived_ns: int
     recalls_sent: int
     """The number of the last recall that the client must acknowledge before the extension is granted."""
@@ -107,8 +107,8 @@ class CacheLeader:
     def __init__(
         self, context: CacheContext, replica: Replica, elected_ns: int, wake: Callable[[CacheLeader], None]
     ) -> None:
-        """Installs a `RecallGate` for the writes of `replica`, which must have applied an entry of its term, and have
-        led at `elected_ns`. `wake` must arrange a call of `advance`.
+        """Installs a `RecallGate` for the writes of `replica`. The replica must have applied an entry of its term, and
+        must have been the leader at `elected_ns`. `wake` must schedule a call of `advance`.
         """
         assert replica.machine is not None, f"replica {replica.replica_id} leads without a state"
         self.replica = replica
@@ -127,7 +127,7 @@ class CacheLeader:
         """The fetches that wait until their slot is recorded as cached."""
         self._fetch_count = 0
         self._record_at_ns = 0
-        """The replicated list of cached slots does not grow before this time, to log at most one entry per tick."""
+        """The earliest time at which more slots may be recorded. This limits such log entries to one per tick."""
         self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
         self._paused_until_ns = 0
         self._start_transfer: Callable[[], None] | None = None
@@ -194,8 +194,10 @@ class CacheLeader:
         return "written" if self.gate.expects_end_of(delegation, now_ns) else ""
 
     def extend(self, delegation: Delegation, extend_at: float, now_ns: int, *, is_first: bool) -> None:
-        """Queues a request to extend `delegation`, or ends it if its client may no longer cache. `extend_at` is the
-        client's clock reading, which the grant repeats. Extensions usually wait for the next tick, except the first.
+        """Queues a request to extend `delegation`, or ends the delegation if its client may no longer cache.
+
+        `extend_at` is the time on the client's clock, which the grant echoes. The first extension is handled at once;
+        later ones usually wait for the next tick.
         """
         if reason := self._refusal_reason(delegation, now_ns):
             self.copies.end(delegation, reason, now_ns)
@@ -387,9 +389,10 @@ class CacheLeader:
         return not (self.copies.delegations or self.slots.inherited)
 
     def prepare_transfer(self, start: Callable[[], None], now_ns: int) -> None:
-        """Asks all clients to drop their copies, records in the log that they have, and then calls `start`, which
-        should transfer the leadership. So the next leader delays only writes to the slots of clients that did not
-        respond. A second call replaces `start`.
+        """Recalls all copies, logs that they are gone, and then calls `start`, which should transfer the leadership.
+
+        The next leader then delays writes only in slots where an unresponsive client may still have copies. A second
+        call replaces `start`.
         """
         if self._start_transfer is None:
             self._transfer_asked_ns = now_ns

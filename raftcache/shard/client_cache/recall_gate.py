@@ -31,11 +31,11 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, slot_of
 from raftcache.statemachine.operations import OptimisticCommit
 
 SESSION_WAIT_NS: Final[int] = 20 * NS_PER_MS
-"""How long a write that can hold up others waits for a recall before it is refused. At 50,000 writes a second, a
-session's window of sequence numbers lasts so long.
+"""How long a write that may block other writes waits for a recall before it is refused. At 50,000 writes a second, a
+session uses up its window of sequence numbers in this time.
 """
 RETRY_EXPECTED_NS: Final[int] = 1_000 * NS_PER_MS
-"""How long the slots of a refused write get no new copies, so that its retry can succeed."""
+"""After a write is refused, clients get no new copies from its slots for this long, so that a retry can succeed."""
 _NEVER: Final = 1 << 61
 
 
@@ -52,7 +52,7 @@ class _WaitingWrite:
         """The written keys that clients may still have in their caches."""
         self.awaits_grace = False
         self.order: tuple[int, Slot] | None = None
-        """The namespace and the slot within which the write must keep its order, or None if it need not."""
+        """`(namespace, slot)` if the write must stay in order with other writes to that slot, and otherwise None."""
         self.is_resumed = False
         """Whether the write is back in the leader's queue."""
 
@@ -64,7 +64,9 @@ class _ExpectedRetry:
         self.refused_ns = 0
         """The time of the latest refusal."""
         self.since_ns = _NEVER
-        """For the metrics, when the first refused write began to wait. A write counts only in its first slot."""
+        """When the first refused write began to wait, for the metrics. A write to several slots is recorded only under
+        its first slot.
+        """
         self.awaits_grace = False
 
 
@@ -95,8 +97,8 @@ class RecallGate:
         """The `(namespace, slot)` pairs in which an `ordered` write waits. Later ordered writes wait behind it."""
         self._refused: dict[Slot, _ExpectedRetry] = {}
         self._namespace_write: tuple[WrittenNamespaces, int] | None = None
-        """The last write of whole namespaces, such as a flush, that had to wait, and until when clients may not cache
-        their keys.
+        """`(namespaces, until_ns)` for the last namespace-wide write, such as a flush, that had to wait. Clients may
+        not cache keys of these namespaces before `until_ns`.
         """
         self._checked_version = 0
         self._check_at_ns = _NEVER
@@ -130,8 +132,8 @@ class RecallGate:
     # --- Setting writes aside -----------------------------------------------------------------------------------------
 
     def try_defer(self, request: Request) -> bool:
-        """Returns False if the write may enter the log now. Otherwise it recalls the copies, keeps the write until
-        `take_ready` returns or refuses it, and returns True.
+        """Defers the write and returns True, or returns False if it may enter the log now. Deferring recalls the copies
+        of the written keys, and keeps the write until `take_ready` returns or refuses it.
         """
         resumed = self._waiting.get(request) if self._resumed else None
         if resumed is not None:

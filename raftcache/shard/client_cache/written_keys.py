@@ -37,7 +37,7 @@ from raftcache.statemachine.operations import (
 
 @dataclass(slots=True)
 class WrittenKeys:
-    """The keys of one namespace that an operation may change, whatever its conditions turn out to be."""
+    """The keys of one namespace that an operation may change, including those that it writes only conditionally."""
 
     namespace: int
     keys: list[bytes]
@@ -48,7 +48,7 @@ class WrittenNamespaces:
     """Says that an operation may change every key of its shard, except in the namespaces that are `kept`."""
 
     kept: dict[int, str]
-    """The name of each unaffected namespace, by its number. A namespace that had another name before is affected."""
+    """Maps the number of each unaffected namespace to its name. Both must match, so a renamed namespace is affected."""
 
 
 _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(

@@ -49,17 +49,17 @@ DRAINED_EVERY_TICKS = 5 * SHED_EVERY_TICKS
 leaders serve well and it may stay drained for days.
 """
 OUTPACED_TICKS = 3
-"""For how many ticks in a row another node's log must be far faster before leaderships move away. Together with the
-syncs that show it, this fits into an election timeout.
+"""For how many ticks in a row another node's log must be far faster before leaderships move away. This wait, plus the
+syncs that measure the latency, fits into an election timeout.
 """
 NEW_SHARD_TERM_MAX = 3
-"""The last term in which a new shard's leader transfers to the preferred replica at once. It allows for the first
-election and one repetition. A preferred node with a slow disk gives the leadership back, and must not delay the split
-for ever.
+"""Up to this term, a new shard's leader transfers to the preferred replica at once. That allows for the first election
+and one more. Without a limit, a preferred node with a slow disk would keep giving the leadership back, and delay the
+split for ever.
 """
 DRAINS_MAX = 3
-"""How often a node that is shutting down transfers the leadership of one shard. If it keeps coming back, the other
-nodes are shutting down too, so it stays.
+"""The most times that a node that is shutting down hands over the leadership of one shard. If the leadership keeps
+coming back, the other nodes are shutting down too, so this node keeps it.
 """
 
 
@@ -78,8 +78,8 @@ class LeaderTransfers:
         space_guard: SpaceGuard,
         prepare: Callable[[Replica, Callable[[], None]], None],
     ) -> None:
-        """Before each transfer, `prepare` gets the leader and the function that starts the transfer. It calls that at
-        once, or when clients have dropped their copies.
+        """`prepare(leader, start)` is called before each transfer. It calls `start` to begin the transfer, either at
+        once or when clients have dropped their copies.
         """
         self._prepare = prepare
         self.draining = False
@@ -322,8 +322,8 @@ class LeaderTransfers:
         """Offers every leadership to a voter on a better node, while this node's disk is full or slow or the node is
         drained.
 
-        Nodes whose last report was no better are not asked, because that may last for hours and there may be a thousand
-        shards.
+        Only nodes whose last health report was better are asked. Otherwise a thousand shards might keep asking in vain
+        for hours.
         """
         drained = self._timers.is_due(DRAINED_EVERY_TICKS) and self._is_drained(self._registry.node)
         if not (self._disk_slow or self._space_guard.write_refusal or drained):

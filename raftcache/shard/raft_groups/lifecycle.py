@@ -85,8 +85,8 @@ class ReplicaLifecycle:
         self._pending = pending
         self._timers = env.timers
         self._state_losses: dict[ReplicaId, tuple[Index, int]] = {}
-        """For each replica that has lost its state: the highest applied index at which that happened, and how often in
-        a row it has happened without progress.
+        """Maps each replica that has lost its state to `(highest applied index at a loss, number of consecutive losses
+        without progress)`.
         """
         self._rebuild_ticks: dict[ReplicaId, int] = {}
         """The tick at which each stopped replica is rebuilt next."""
@@ -163,8 +163,9 @@ class ReplicaLifecycle:
         return not votes and listed is not None and self._registry.node in listed.receiving_nodes()
 
     def catching_up(self) -> list[ShardId]:
-        """Returns the shards whose voter on this node follows a leader, and needs a snapshot or has not caught up since
-        it was opened. One that merely lags is left out, or an overload would take nodes out of service.
+        """Returns the shards whose voter on this node is catching up with a leader: it needs a snapshot, or has never
+        caught up since it was opened. A voter that merely lags is left out, so that an overload does not take nodes out
+        of service.
         """
         return [
             replica.shard

@@ -34,15 +34,16 @@ that node's worst latency is at most `SLOWER_FACTOR / 2` times the leader's. In 
 WORST_WINDOW_NS = 30_000 * NS_PER_MS
 """How long the worst log latency is remembered."""
 STEADY_SYNCS = 6
-"""The steady latency is the shortest of this many recent syncs."""
+"""The number of recent syncs from which a log's *steady latency* is taken: the duration of the fastest of them."""
 OUTPACED_NS = 2 * NS_PER_MS
 """A log whose steady latency is below this never counts as outpaced by another, because clients would hardly gain from
 moving the leader.
 """
 OUTPACED_FACTOR = 8
-"""A log is outpaced if its steady latency is this many times another node's latency. It is twice `SLOWER_FACTOR`,
-because short latencies vary more and a leader's log is busier than a follower's. A leadership returns at half of this
-factor and of `OUTPACED_NS`.
+"""A log is outpaced if its steady latency is this many times another node's latency. The factor is twice
+`SLOWER_FACTOR`, because short latencies vary more and a leader's log is busier than a follower's.
+
+To decide whether a leadership returns to its preferred node, this factor and `OUTPACED_NS` are halved.
 """
 _UNMEASURED = -1
 
@@ -91,8 +92,8 @@ class LogLatency:
         self._cpu_at_ns = self._cpu_ns()
 
     def on_finished(self, *, synced: bool) -> None:
-        """Records that the write or sync has ended. Unless `synced` is true the disk may have had nothing to do, so a
-        short duration is ignored.
+        """Records that the write or sync has ended. A write without a sync may not have touched the disk, so it counts
+        only if it took longer than the mean.
         """
         now_ns = self._clock.monotonic_ns()
         took_ns = now_ns - self._pending_since_ns

@@ -33,10 +33,9 @@ def needs_space(ready: Ready) -> bool:
 
 
 def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
-    """Splits `ready` into the part that a full log can persist now, or None, and the rest.
+    """Splits `ready` into `(now, rest)`. `now` can be persisted although the log is full, and is None if empty.
 
-    The first part holds the term, the vote and their messages. Its `number` is 0, so the Raft core goes on waiting for
-    the rest.
+    `now` holds the term, the vote and their messages. Its `number` is 0, so the Raft core goes on waiting for `rest`.
     """
     log_messages = [message for message in ready.messages_after_persist if _depends_on_log(message)]
     if ready.hard_state is None and len(log_messages) == len(ready.messages_after_persist):
@@ -61,8 +60,10 @@ def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
 
 
 def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[ReplicaId]:
-    """Returns the replicas that must accept no more entries because too many of theirs wait for the disk: those with
-    more than an equal share of `bytes_max`. The set is empty if all together have at most `bytes_max`.
+    """Returns the replicas that must accept no more entries until the disk catches up.
+
+    If the `waiting` entries exceed `bytes_max` in total, these are the replicas with more than an equal share of
+    `bytes_max`. Otherwise the set is empty.
     """
     sizes: dict[ReplicaId, int] = {}
     for replica, ready in waiting:
@@ -79,11 +80,13 @@ def _depends_on_log(message: Message) -> bool:
 
 
 def allocate_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:
-    """Chooses the replicas that may write into the last `free_bytes` of a full log. Returns, for each, the number of
-    its last `Ready` that may be written.
+    """Chooses the replicas that may write into the last `free_bytes` of a full log. Maps each of them to the number of
+    the last `Ready` that it may write.
 
-    A `Ready` qualifies if no client data comes with or before it, if it has an entry that Raft itself needs, or if it
-    requests votes.
+    A `Ready` qualifies in any of these cases:
+    - neither it nor an earlier `Ready` of its replica has client data;
+    - it has an entry that Raft itself needs;
+    - it requests votes.
     """
     wanted: dict[ReplicaId, tuple[int, int]] = {}
     sizes: dict[ReplicaId, int] = {}

@@ -42,8 +42,8 @@ from raftcache.storage.wal.wal import ReplicaWrite, Wal
 from raftcache.telemetry.tracing import Span
 
 READIES_HELD_MAX = 10_000
-"""The most `Ready`s that wait for the log before those with nothing but messages are dropped, as if the network had
-lost them. While the log is full, each replica still yields some ten a second, of a few hundred bytes each.
+"""Once this many `Ready`s wait for the log, further ones that hold only messages are dropped, as if the network had
+lost them. While the log is full, each replica still produces about ten `Ready`s a second, of a few hundred bytes each.
 """
 
 
@@ -64,7 +64,9 @@ class LogWriter:
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
         self.saves_space = False
-        """Whether the disk is nearly full, so that even a short log should free the segments that it hardly uses."""
+        """Whether the disk is nearly full. Even a short log then moves its entries out of mostly unneeded segments, so
+        that those files can be deleted.
+        """
         self.starved_reason = ""
         """Why the log must behave as if it were full although it is not, or "". `SpaceGuard` sets it when disk space or
         memory is nearly gone.
@@ -100,7 +102,7 @@ class LogWriter:
         self._sync_mean_ns = 0
         self._preallocating = self._closed = False
         self._was_full = False
-        """Whether the log was full at the last attempt to write, so that this has been reported already."""
+        """Whether the log was full at the last attempt to write. It keeps the `disk_low` event from repeating."""
 
     def is_impaired(self) -> bool:
         """Returns whether new entries would wait long to become durable, because the log is full or slow."""
@@ -146,8 +148,8 @@ class LogWriter:
         self.between_syncs(name, partial(self._run_disk_work, work, done, others=True))
 
     def close(self) -> None:
-        """Discards the unwritten batch and the waiting actions. A sync that has ended in its thread may still report
-        back, which does nothing.
+        """Discards the unwritten batch and the waiting actions. The callback of a finished sync may still run
+        afterwards, and does nothing.
         """
         self._batch.clear()
         self._between_syncs.clear()
@@ -304,11 +306,11 @@ class LogWriter:
         synced: bool = False,
         others: bool = False,
     ) -> None:
-        """Runs the blocking `work` in a thread and then `done` on the event loop, or both at once if the disk is fast
-        and nothing else waits.
+        """Runs the blocking `work` in a thread, and then `done` on the event loop. If the disk is fast and no other
+        requests wait, both run inline instead.
 
-        `began_ns` is when the writes began that `work` syncs. `synced` says that `work` includes a sync, so that its
-        duration measures the disk. `others` says that other requests wait on this node, so that the loop must not
+        `began_ns` is the start time of the writes that `work` syncs. `synced` says that `work` includes a sync, so its
+        duration measures the disk's latency. `others` says that other requests wait on this node, so the loop must not
         block.
         """
         latency = self.latency
@@ -352,8 +354,8 @@ class LogWriter:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 
     def _relocate_oldest(self) -> None:
-        """Moves some entries that are still needed from the log's oldest segment file to its end, so that the file can
-        be deleted. That happens only if the log is large and mostly unneeded.
+        """Moves some needed entries from the oldest segment file to the end of the log, so that the file can be
+        deleted. The log must be mostly unneeded, and also large unless `saves_space` is set.
         """
         if not self._closed:
             self.wal.relocate_oldest(eagerly=self.saves_space)

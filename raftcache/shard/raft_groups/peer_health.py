@@ -113,9 +113,11 @@ class PeerHealthMonitor:
             )
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
-        """Proposes an empty entry if the leader has applied none of its waiting entries since the last check, or if
-        `anyway` is set. Such an entry may use a full log's reserve, and takes the waiting ones along. Returns whether
-        the leader is still stalled after an earlier attempt.
+        """Proposes an empty entry if the leader is stalled, or if `anyway` is set. Returns whether the leader is still
+        stalled despite an earlier empty entry.
+
+        A leader is *stalled* if it has applied none of its pending entries since the last check. An empty entry helps
+        because it may use a full log's reserve, and all entries before it are written with it.
         """
         raft = replica.raft
         is_stalled, tried = raft.applied == probe.applied, probe.blank_index > raft.applied

@@ -135,8 +135,8 @@ class ReplicaRegistry:
         return listed is None or shard == CATALOG_SHARD or shard in self.owners
 
     def forget_unlisted(self) -> None:
-        """Forgets the nodes of replicas that the cluster metadata has dropped, unless they are still members of a local
-        replica's group.
+        """Forgets the location of each replica that the cluster metadata no longer lists, unless the replica is still a
+        member of a Raft group on this node.
         """
         if len(self._replica_nodes) == len(self._listed):
             return
@@ -174,8 +174,9 @@ class ReplicaRegistry:
         return self._by_shard.get(shard)
 
     def round_robin(self, tick: int, every: int) -> list[Replica]:
-        """Returns the share of this node's replicas that is due at `tick`, such that each replica is due once in
-        `every` ticks. The cost depends only on that share, however high the ids of the shards are.
+        """Returns the local replicas that are due at `tick`. Each replica is due once in `every` ticks.
+
+        The cost depends only on the number of replicas returned, however high the shard ids are.
         """
         shares = self._round_robin_shares.get(every)
         if shares is None:
@@ -219,8 +220,8 @@ class ReplicaRegistry:
         return self._replica_nodes.get(replica_id)
 
     def check_sender(self, replica_id: ReplicaId, node: NodeId) -> bool:
-        """Returns whether the replica, from which `node` has delivered a message, is on that node. An unknown replica
-        is recorded as being there, because a replica never moves.
+        """Returns whether a message from the replica may come from `node`, that is, whether the replica is on that
+        node. An unknown replica is recorded as being there, because a replica never moves.
         """
         return self._replica_nodes.setdefault(replica_id, node) == node
 
@@ -283,8 +284,10 @@ class ReplicaRegistry:
         return 2 * reached < len(nodes) or lost == len(self.metadata.owners())
 
     def under_replicated_shards(self) -> list[ShardId]:
-        """Returns the shards, out of all in the cluster, of which this node can reach fewer voters than the cluster's
-        replica count. In the shards that it leads, only the voters that acknowledge new entries count.
+        """Returns all shards of the cluster that have fewer reachable voters than the replica count, as seen from this
+        node.
+
+        In the shards that this node leads, a voter counts only if it acknowledges new entries.
         """
         if self.removed:
             return []
@@ -335,7 +338,7 @@ class ReplicaRegistry:
 
     def update_leader_hint(self, shard: ShardId, node: NodeId | None, on_found: Callable[[ShardId], None]) -> None:
         """Records that `node` leads the shard. If `node` is None or this node, it drops the hint and asks another node
-        for the leader; `on_found(shard)` is called if that names one.
+        instead. `on_found(shard)` is called if the response names a leader.
         """
         if node is not None and node != self.node:
             self._leader_hints[shard] = node

@@ -24,8 +24,8 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import GROUP_MEMBERS, GroupMembers
 
 POLL_EVERY_TICKS = 10
-"""Ticks between two polls that ask a group whether it has removed a replica. The first is made at once, and settles
-most cases.
+"""Ticks between two polls that ask a Raft group whether it has removed a replica. The first poll is sent at once, and
+is usually enough.
 """
 
 
@@ -97,7 +97,7 @@ class ReplicaGc:
 
 
 def led_groups(registry: ReplicaRegistry, shards: list[ShardId]) -> list[GroupMembers]:
-    """Returns the members of those of `shards` that this node leads. It serves the RPC `GROUP_MEMBERS`."""
+    """Returns the Raft group members of each shard in `shards` that this node leads. It serves the RPC `GROUP_MEMBERS`."""
     groups = []
     for shard in sorted(set(shards)):
         replica = registry.local(shard)

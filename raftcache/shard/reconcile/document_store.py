@@ -26,8 +26,8 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.operations.operation import KeyOperation
 
 PATCHES_KEPT: Final = 512
-"""The number of patches that the catalog keeps; the base version is rewritten once in this many changes. With 1,000
-shards, that adds about as many bytes as the patches have.
+"""The number of patches that the catalog keeps. It also stores the whole document once in this many changes. With 1,000
+shards, the whole document is about as large as all kept patches together.
 """
 
 EPOCH: Final = struct.Struct("<Q")

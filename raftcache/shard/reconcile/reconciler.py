@@ -40,7 +40,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.split.splitter import Splitter
 
 STEP_EVERY_TICKS = 2
-"""The ticks between two steps of reconciliation, which makes five a second. A membership change takes four or five."""
+"""The ticks between two steps of reconciliation (five steps a second). A membership change takes four or five steps."""
 OWN_ENTRY_EVERY_TICKS = 50
 """The ticks between two checks of whether the cluster metadata has this node's current address, name and labels."""
 
@@ -63,8 +63,8 @@ class Reconciler:
         self.waiting_for: dict[ShardId, str] = {}
         """For each shard led here that has a change in progress, what the change waits for, in words for operators."""
         self.disagreements: dict[ShardId, str] = {}
-        """For each shard led here whose members differ from the metadata although no change is in progress, what the
-        repair waits for.
+        """A description of what each pending repair waits for, by shard. A shard led here needs a repair if its members
+        differ from the metadata although no change is in progress.
         """
         self._env = env
         self._registry = registry
@@ -109,8 +109,8 @@ class Reconciler:
             self._write_metadata_updates()
 
     def _reconcile_shards(self, *, act: bool) -> bool:
-        """Works out the next step of each shard led here, and notes for operators what it waits for. With `act`, it
-        takes the steps. Without, it only returns whether any is due.
+        """Works out the next step of each shard led here, and records for operators what the shard waits for. If `act`
+        is True, it takes the steps. Otherwise it only returns whether any step is due.
         """
         due = False
         shards = self._registry.metadata.shards

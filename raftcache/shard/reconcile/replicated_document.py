@@ -38,10 +38,10 @@ UPDATE_TIMEOUT_NS = 5_000 * NS_PER_MS
 UPDATE_ATTEMPTS_MAX = 10
 """The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""
 PULL_EVERY_TICKS = 20
-"""The ticks between two requests to a peer for changes, so a node that missed one tries to catch up within 2 s."""
+"""The ticks between two pulls from a peer. A node that has missed a change thus tries to catch up within 2 s."""
 PULL_RETRY_TICKS = 4
 RECENT_PATCHES_MAX = 64
-"""The number of recent patches kept in memory for other nodes: those of a few busy seconds."""
+"""The number of recent patches kept in memory for other nodes. It covers a few seconds of frequent changes."""
 PATCH_BYTES_MAX = 1 << 20
 """The most bytes of patches in one message. Beyond that, the whole document is sent."""
 
@@ -57,7 +57,10 @@ def pack_document(document: VersionedDocument) -> bytes:
 
 
 def unpack_document(payload: bytes) -> tuple[bytes, int]:
-    """Returns the encoding and the epoch from a result of `pack_document`. Raises: `struct.error` if it is too short."""
+    """Reverses `pack_document`, and returns `(encoded document, epoch)`.
+
+    Raises: `struct.error` if `payload` is too short.
+    """
     return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
@@ -237,8 +240,8 @@ class ReplicatedDocument(Generic[D]):
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
         """Brings the cache up to the catalog's epoch, and then calls `done` with None or an error.
 
-        It fails if the catalog's epoch is below `epoch_min`. A document that is ahead of a later linearizable read did
-        not come from this catalog, and must not count as confirmed.
+        It fails if the catalog's epoch is below `epoch_min`, an epoch that this node had cached before a linearizable
+        read. The cached document then cannot have come from this catalog, and must not count as confirmed.
         """
 
         def on_head(result: object) -> None:
@@ -257,8 +260,8 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_head(), on_head)
 
     def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
-        """Reads and applies the stored patches, page by page, until the cache has `epoch`. If they do not reach back to
-        the cached epoch, it first reads the base (`from_base`).
+        """Reads and applies the stored patches, page by page, until the cache has `epoch`. If the next patch is no
+        longer stored, it retries with `from_base`, which reads the base first.
         """
         known = self._cache.newest.epoch
         if known >= epoch:
@@ -294,7 +297,9 @@ class ReplicatedDocument(Generic[D]):
             self._cache.adopt(self._cache.decode(data, epoch))
 
     def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
-        """Brings the cache to `last_epoch` with the consecutive `patches`, if they reach back to the cached epoch."""
+        """Brings the cache to `last_epoch` with the consecutive `patches`. It does nothing if there is a gap between
+        the cached version and the first patch.
+        """
         document = self._cache.newest
         behind = last_epoch - document.epoch
         if 0 < behind <= len(patches):
@@ -333,8 +338,8 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
 
     def changes_since(self, epoch: int) -> DocumentChanges | None:
-        """Returns what a node with the document of `epoch` lacks: recent patches if they reach back to it, or else the
-        whole document. Returns None if it lacks nothing.
+        """Returns the changes that update a node from version `epoch`, or None if that node is up to date. They are
+        sent as recent patches if possible, and otherwise as the whole document.
         """
         newest = self._cache.newest
         if newest.epoch <= epoch:
@@ -354,9 +359,10 @@ class ReplicatedDocument(Generic[D]):
         return patches if sum(map(len, patches)) <= PATCH_BYTES_MAX else []
 
     def apply_changes(self, changes: DocumentChanges) -> int | None:
-        """Applies changes from another node to the cached copy, unless they are old or cannot be decoded.
+        """Applies changes from another node to the cache, unless they are old or cannot be decoded.
 
-        Returns the copy's epoch if the patches do not reach back to it, so that the sender can send more; otherwise None.
+        If earlier patches are missing, it returns the cached epoch, so that the sender can fill the gap. Otherwise it
+        returns None.
         """
         try:
             if changes.patches:
@@ -412,7 +418,7 @@ class ReplicatedDocument(Generic[D]):
 
 
 def _as_error(result: object) -> RaftCacheError:
-    """Returns the unexpected `result` of a read if it is an error, and otherwise `Unavailable`."""
+    """Converts the unexpected `result` of a read into `Unavailable`, unless it already is an error."""
     return (
         result
         if isinstance(result, RaftCacheError)

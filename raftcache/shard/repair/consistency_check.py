@@ -73,12 +73,12 @@ class ConsistencyCheck:
         self._matched_majority_at: dict[ReplicaId, Index] = {}
         """For each replica of a shard led here, the last log index at which it had the state of the majority."""
         self._rebuilt_at: dict[ReplicaId, Index] = {}
-        """Maps local replicas that were rebuilt for differing from the majority to the log index of the difference,
-        until they agree again.
+        """For each local replica that was rebuilt because it differed from the majority, the log index of the
+        difference. The entry is removed once the replica agrees again.
         """
         self._verified_at: dict[ReplicaId, Index] = {}
-        """Maps local replicas that verified their own state, because no majority agreed on one, to the log index of the
-        difference, until they agree again.
+        """For each local replica that checked its own state for damage, the log index of the difference that prompted
+        the check. That happens when no state has a majority. The entry is removed once the replica agrees again.
         """
         self._verifying = False
         """Whether a replica here is verifying its own state. Only one does at a time, because that takes a core."""
@@ -215,11 +215,11 @@ class ConsistencyCheck:
         )
 
     def on_verdict(self, from_node: NodeId, verdict: DivergenceVerdict, respond: OnResponse[None]) -> None:
-        """Handles the leader's finding that the state of a replica here differs from that of others. It serves
-        `REPORT_DIVERGENCE`.
+        """Serves `REPORT_DIVERGENCE`, by which the leader reports that a local replica's state differs from the
+        others'.
 
-        If a majority disagrees with the replica, it is rebuilt from a snapshot, or stopped if that was done before.
-        Without a majority it looks for damage in its own state, once for each difference.
+        If a majority disagrees with the replica, the replica is rebuilt from a snapshot, or stopped if it was already
+        rebuilt. If no state has a majority, the replica checks its own state for damage, once for each difference.
         """
         replica_id, index = verdict.replica, verdict.index
         respond(None)
@@ -253,6 +253,8 @@ class ConsistencyCheck:
 
 
 def state_of_majority(states: dict[ReplicaId, _State], voters: tuple[ReplicaId, ...]) -> _State | None:
-    """Returns the state that a majority of all `voters` has, or None. Voters missing from `states` count against it."""
+    """Returns the state that a majority of all `voters` has, or None. A voter missing from `states` counts as
+    disagreeing.
+    """
     counts = Counter(states[voter] for voter in voters if voter in states)
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)

@@ -53,8 +53,8 @@ from raftcache.storage.wal.replica_log import ReplicaLog, read_span, spans_in
 
 QUERY_EVERY_TICKS = 3
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
-"""For how many ticks a replica with an intact log also fetches missing entries from its peers, after a peer with an
-incomplete log has queried it, or one without a state has offered its log.
+"""For how many ticks a replica with an intact log helps a repair by fetching entries from its peers. The period starts
+when a peer with an incomplete log queries it, or when a peer without a state machine offers its log.
 """
 OFFER_EVERY_TICKS = 5
 """The ticks between two `OFFER_LOG` messages from a replica that has neither a state machine nor a leader."""
@@ -135,8 +135,10 @@ class LogRefill:
         return f"{lacks}. If the shard stays without a leader, see `raftcache debug recover --help`"
 
     def unreachable_logs(self, replica: Replica) -> list[ReplicaId]:
-        """Returns the peers without a state whose vote the replica cannot get, because no reachable log still has the
-        entries between the end of its own log and the start of theirs.
+        """Returns the peers that have no state machine, and whose logs the replica cannot catch up with.
+
+        No reachable log still has the entries between the end of the replica's log and the start of theirs. So the
+        replica cannot get their votes.
         """
         refill = self._refills.get(replica.replica_id)
         if refill is None or refill.replica is not replica or replica.stopped or not replica.raft.may_repair_log():
@@ -243,7 +245,9 @@ class LogRefill:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def _offer_log(self, replica: Replica) -> None:
-        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up and lead."""
+        """Tells the peers where the replica's log ends. The replica has no state machine, so a peer has to fetch its
+        entries and become the leader.
+        """
         log_end = replica.raft.log.last_term, replica.raft.last_index
         for peer in self._peers(replica):
             if (node := self._registry.node_of(peer)) is not None:
@@ -267,10 +271,10 @@ class LogRefill:
         refill.helps_until_tick = self._timers.now + HELP_TICKS
 
     def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
-        """Serves `LOG_SPANS`: returns the spans that a replica here holds after the sender's commit index.
+        """Serves `LOG_SPANS`: returns the spans that a local replica holds after the sender's commit index.
 
-        A leader also learns where the sender's log ends. A follower fetches entries from its peers too for a while,
-        because the repair may need its log.
+        If that replica leads, it also records where the sender's log ends. Otherwise, if the sender lacks entries, the
+        replica runs a refill of its own for `HELP_TICKS`, because the repair may need its log.
         """
         spans = [span for span in spans_in(self._log_pieces(request.shard, request.to)) if span.last > request.commit]
         response = LogSpans([_fields_of(span) for span in spans[:SPANS_MAX]])

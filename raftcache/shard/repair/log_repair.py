@@ -21,8 +21,8 @@ from raftcache.storage.wal.wal import ReplicaWrite
 
 
 class LogRepair:
-    """Vacates the damaged segments of this node's log, by writing their needed entries again, and arranges for
-    unreadable entries to be replaced.
+    """Repairs this node's log. It *vacates* each damaged segment: the entries that are still needed are written again.
+    It also arranges for unreadable entries to be replaced.
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:

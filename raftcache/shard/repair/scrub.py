@@ -49,12 +49,12 @@ PIECE_BYTES: Final = 128 << 10
 MB/s).
 """
 RECORD_BYTES_MIN: Final = 1536
-"""The least that one record counts against the rate limit, because a small one still costs some 5 us of CPU time. At
-the default rate, that is 0.7 % of a core.
+"""Each record counts as at least this many bytes against the rate limit, because even a small record costs some 5 us of
+CPU time. At the default rate, small records then take 0.7 % of a core.
 """
 FILE_BYTES: Final = 256 << 10
-"""What opening a checkpoint or a state counts against the rate limit; it takes about a millisecond. At the default
-rate, 1,000 empty shards take about ten minutes.
+"""Opening a checkpoint or a live state takes about a millisecond, and counts as this many bytes against the rate limit.
+At the default rate, a pass over 1,000 empty shards then takes about ten minutes.
 """
 STEP_NS: Final = 2 * NS_PER_MS
 """The longest time for which one step reads live records. The event loop waits for the disk at each page that is not
@@ -73,8 +73,8 @@ PLANNED_PERCENT: Final = 75
 PLAN_EVERY_TICKS: Final = 100
 """The ticks (10 s) between two adjustments of the rate to the amount of data."""
 PASS_BYTES_MIN: Final = 64 << 20
-"""The least that one pass counts against the rate limit. At the default rate, a node with little data begins a pass
-every 32 s.
+"""Each pass counts as at least this many bytes against the rate limit. At the default rate, a node with little data
+therefore begins a pass every 32 s.
 """
 NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
 """For how long `raftcache status` mentions damage that the scrub has found."""
@@ -253,7 +253,7 @@ class Scrubber:
                 self._report(path, self._outcome.message)
 
     def _wait_for(self, begin: Callable[[OnDone], None]) -> Iterator[ScheduleStep]:
-        """Calls `begin`, and pauses the pass until that background work has ended. Its result is in `_outcome`."""
+        """Starts background work by calling `begin`, and pauses the pass until the work ends and sets `_outcome`."""
 
         def step(then: Callable[[], None]) -> None:
             def done(error: RaftCacheError | None) -> None:

@@ -36,8 +36,8 @@ class SlotDiff:
         self._saved_hashes = {shard: each for shard, each in self._saved_hashes.items() if self._registry.local(shard)}
 
     def saved_hashes(self, request: SlotHashesRequest) -> list[int] | None:
-        """Serves `SLOT_HASHES`: returns each slot's hash as of the requested consistency check, or None unless that was
-        the shard's latest check here.
+        """Serves `SLOT_HASHES`: returns each slot's hash as of the requested consistency check. Only the hashes of the
+        shard's latest check on this node are kept, so it returns None for any other check.
         """
         saved = self._saved_hashes.get(request.shard)
         if saved is None or saved[0] != request.index:

@@ -45,7 +45,7 @@ class _ResultReader:
         self._singles_left = 0
 
     def is_done(self) -> bool:
-        """Returns whether all results have been handed out, including each single one of merged puts."""
+        """Returns whether all results have been read, including every part of a split `PutManyResult`."""
         return self._position == len(self._results) and not self._singles_left
 
     def next_whole(self) -> Result:

@@ -38,7 +38,7 @@ class ElectionHistory:
     """When the replica took on `role`, on the monotonic clock."""
     leader: ReplicaId = NO_REPLICA
     previous_leader: ReplicaId = NO_REPLICA
-    """The last leader before `leader`, however long there was none in between."""
+    """The last leader before `leader`, ignoring any period without a leader."""
     by_transfer: bool = False
     """Whether a leader transfer started the replica's last campaign."""
     leader_changes: int = 0

@@ -27,13 +27,15 @@ class Latches(WriteGate):
         self.by_slot: dict[Slot, Latch] = {}
 
     def on_proposed(self, slot: Slot, latch: Latch) -> None:
-        """Acquires `latch` when the first write that carries it is proposed, and releases it when the second is."""
+        """Acquires or releases `latch` when a write that carries it is proposed. The transaction's first write acquires
+        the latch, and its second write releases it.
+        """
         if self.by_slot.pop(slot, None) is not latch:
             self.by_slot[slot] = latch
 
     def may_overtake(self, request: Request) -> bool:
-        """Returns whether the write may go ahead of those that a latch blocks. That is true for the holder's own write,
-        and for a renewal of sliding TTLs, which the holder's read may need.
+        """Returns whether `request` may overtake the writes that a latch blocks. The latch holder's own write may. So
+        may a renewal of sliding TTLs, because the holder's read may need it.
         """
         if request.latch is not None:
             return self.by_slot.get(request.slot) is request.latch

@@ -48,8 +48,8 @@ class ReadCounts:
 
 
 class PendingRequests:
-    """All requests on this node that wait for a reply. It gives each exactly one, enforces deadlines, and batches the
-    replies by sink. It is used only on the event loop.
+    """All requests on this node that wait for a reply. It gives each request exactly one reply, enforces deadlines, and
+    batches the replies by sink. It is used only on the event loop.
     """
 
     def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
@@ -119,8 +119,10 @@ class PendingRequests:
 
     def refuse(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
         """Ends an attempt that certainly had no effect. If the shard's next leader may accept the request and there is
-        time left, the router retries it; otherwise the caller gets `refusal`. `WrongShard` is retried only for a request
-        that goes by its slot: if the caller has chosen the shard, by name or by a session, it must choose again.
+        time left, the router retries it; otherwise the caller gets `refusal`.
+
+        `WrongShard` is retried only for a request that is routed by its slot. A caller that has chosen the shard,
+        explicitly or through a session, must choose again.
         """
         follows_slot = request.shard is None and request.stamp is None
         if (
@@ -187,6 +189,6 @@ class PendingRequests:
 
 
 def _reset_attempt(request: Request) -> None:
-    """Prepares a request for another attempt, at the shard's leader: it forgets what the last attempt has noted."""
+    """Clears the state of a request's last attempt, and makes it linearizable, for a retry at the shard's leader."""
     request.replica, request.started, request.shard_time_ms = NO_REPLICA, False, 0
     request.consistency = Consistency.LINEARIZABLE

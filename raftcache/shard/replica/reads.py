@@ -44,12 +44,13 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import WorkBudget
 
 READ_BYTES_PER_TURN: Final = 4 << 20
-"""The bytes that all replicas of a node together may read in one event-loop iteration, which takes some milliseconds. A
-gateway limits its unsent replies too, but sees them only at the end of the iteration.
+"""The most bytes that all replicas of a node together may read in one event-loop iteration. Reading that many takes
+some milliseconds. The gateway's limit on unsent replies is not enough, because it sees the replies only when the
+iteration ends.
 """
 FOLLOWER_LAG_ENTRIES_MAX: Final = 64
-"""A follower serves no linearizable reads while it has more committed entries than this left to apply. One that keeps
-up lags by the few entries that its leader has in flight.
+"""A follower serves linearizable reads only while at most this many committed entries wait to be applied. A healthy
+follower lags only by the few entries that its leader has in flight.
 """
 
 
@@ -89,8 +90,8 @@ class PendingReads:
         self._shard_clock = shard_clock
         self._committed_at_start = committed_at_start
         self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
-        """Reads that wait for a log entry, by the namespace and key whose sliding TTL that entry must renew. Those
-        under None need any new entry, because it advances the shard's time.
+        """Reads that wait for a log entry to renew a sliding TTL, by `(namespace, key)`. The reads under None wait for
+        any new entry, because they only need the shard time to advance.
         """
         self._queue: list[Request] = []
         """Linearizable reads that wait for the next read-index round to start."""
@@ -191,8 +192,8 @@ class PendingReads:
             self._redirect_waiting()
 
     def tick(self, now_ns: int) -> None:
-        """Redirects a follower's linearizable reads to the leader if one of them has waited since before the last tick,
-        for its read index or for entries. The follower then accepts none for an election timeout.
+        """Redirects all of a follower's waiting linearizable reads to the leader if one has waited a whole tick for its
+        read index or for entries. The follower then accepts no linearizable reads for an election timeout.
         """
         oldest = self._confirmed[0][0].context if self._confirmed else next(iter(self._rounds), self._next_context)
         if oldest < self._context_at_tick and self._raft.role is not RaftRole.LEADER:
@@ -227,9 +228,9 @@ class PendingReads:
         return bool(self._readable)
 
     def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Serves the reads that are ready, until `budget` is spent or they have used `share_bytes`. A read counts with
-        the bytes that it returns, or with those whose checksums it verified if that is more. It serves none while
-        `machine` has applied only a part of an atomic command.
+        """Serves the reads that are ready, until `budget` is spent or they have cost `share_bytes`. A read costs the
+        bytes returned or the bytes checksummed, whichever is more. No read is served while `machine` is in the middle
+        of an atomic command.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -315,11 +316,11 @@ class PendingReads:
         return True
 
     def _may_miss_writes(self, result: Result) -> bool:
-        """Returns whether a stale read's `result` may miss acknowledged writes, because this replica has not been
-        caught up with a leader since it started.
+        """Returns whether a stale read's `result` may miss acknowledged writes, because this replica has not caught up
+        with a leader since it started.
 
-        A key that was found may be returned. So may a scan, once all entries that were committed before the start are
-        applied.
+        It returns False for a get that found its key. It also returns False for a scan, once the replica has applied
+        all entries that were committed before its start.
         """
         if self._staleness.caught_up_ns is not None:
             return False

@@ -46,9 +46,9 @@ four times what a leader has in flight to a follower, and about 0.1 s of work.
 STEPS_PER_TURN = 8
 """The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
 WORK_PER_LOG_BYTE = 128
-"""An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the
-default of `storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds to replay however small the
-entries are.
+"""The bytes of apply work that count as one byte of log towards the next checkpoint. An entry counts as `max(size, work
+WORK_PER_LOG_BYTE)`. So the default of `storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds
+to replay however small the entries are.
 """
 
 
@@ -108,7 +108,7 @@ class Replica:
         """The bytes of log entries that were applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
         self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
         self._entry_work_bytes = 0
-        """The work that the first entry of `unapplied` has caused so far."""
+        """The cost so far of applying the first entry of `unapplied`, in the bytes that a `WorkBudget` counts."""
         self._pauses_between_entries = False
         self._when_applied: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
         """An index, and the function to call when exactly the entries up to it are applied."""
@@ -161,8 +161,8 @@ class Replica:
 
     @property
     def is_open(self) -> bool:
-        """Whether the replica has a state machine, and that is neither filling nor closed. The leader must not change
-        keys on its own while it is False.
+        """Whether the replica has a state machine that is neither filling nor closed. While this is False, the leader
+        must not change keys on its own.
         """
         return self.machine is not None and self.machine.is_open
 
@@ -172,8 +172,8 @@ class Replica:
         return self.is_leader and self.clock.synced_term == self.raft.term
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Advances the replica's timers by one tick. While `log_hangs`, it does not campaign, and fails its proposed
-        writes unless it still leads.
+        """Advances the replica's timers by one tick. `log_hangs` means that writes to the log are stalled. The replica
+        then does not campaign, and fails its proposed writes unless it still leads.
         """
         self.raft.log.write_stalled = log_hangs
         if log_hangs and not self.is_leader:
@@ -296,8 +296,8 @@ class Replica:
         return self.writes.needs_reroute or self.reads.needs_reroute
 
     def take_queued(self) -> list[Request]:
-        """Removes and returns the requests that are queued and not yet started, so that they can go to another
-        leader. Reads stay unless the Raft core has refused requests, because a follower can serve them too.
+        """Removes and returns the requests that are queued and not yet started, so that they can go to another leader.
+        Reads are included only if `needs_reroute` is True, because a follower can serve them too.
         """
         refused = self.needs_reroute
         if not (self.writes.has_queued or self.writes.has_set_aside or refused):

@@ -18,8 +18,8 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.codec import shard_time_of
 
 TRUSTED_PERCENT: Final = 80
-"""The share of an interval on this node's monotonic clock that is assumed to have passed on any other node's, to allow
-for drift: each clock may be 11 % wrong. The copies of expiring keys in clients' caches rely on it.
+"""When an interval passes on this node's monotonic clock, at least this percentage of it is assumed to pass on every
+other node's. That allows each clock to drift by 11 %. Clients' copies of expiring keys rely on this bound.
 """
 
 

@@ -14,10 +14,12 @@ from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import PutMany
 
 MEAN_GAP: Final = 32
-"""The mean number of operations for which one sample stands."""
+"""On average, one in this many operations is sampled."""
 _MODULUS: Final = 65537
 _MULTIPLIER: Final = 75
-"""With `_MODULUS`, the Lehmer generator that draws the gaps. Its numbers are small, so compiled code allocates none."""
+"""The multiplier of the Lehmer random number generator that draws the gaps between samples. It and `_MODULUS` are
+small, so compiled code allocates no integer objects.
+"""
 
 
 class SlotSampler:
@@ -26,7 +28,7 @@ class SlotSampler:
     def __init__(self, seed: int) -> None:
         self._state = 1 + seed % (_MODULUS - 1)
         self._until_sample = MEAN_GAP
-        """The position, counted from 1, of the next operation to sample among those that are still to come."""
+        """A countdown of operations to the next sample. At 1, the next operation is sampled."""
         self._current: dict[int, int] = {}
         self._previous: dict[int, int] = {}
 

@@ -43,8 +43,8 @@ class Staleness:
         self._raft = raft
         self._pause_ns = pause_ns
         self._target = (Index(0), Term(0), 0)
-        """An index, a term and a time: once that index and an entry of that term are applied, the replica was caught up
-        at that time. A time of 0 means that no leader has been heard.
+        """`(index, term, time_ns)`: once the replica has applied `index` and an entry of `term`, it counts as caught up
+        as of `time_ns`. The time is 0 until the replica has heard from a leader.
         """
         self._running_ns = 0
         """When the process was last seen running."""
@@ -80,8 +80,9 @@ class Staleness:
                 self._requested_ns = now_ns
 
     def on_read_index(self, index: Index) -> None:
-        """Records the read index that the replica requested after a pause of the process. Once it is applied, the
-        replica counts as caught up as of that request, because it covers all writes that were acknowledged before.
+        """Records the read index that the replica requested after a pause of the process. `index` covers all writes
+        that were acknowledged before the request. So once `index` is applied, the replica counts as caught up as of the
+        request's time.
         """
         self._target = (index, Term(0), self._requested_ns)
         # If the process was paused again since the request, the next tick requests another read index.

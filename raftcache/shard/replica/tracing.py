@@ -36,7 +36,7 @@ REQUESTS_PER_PARENT_MAX = 128
 of spans into one trace. It equals OpenTelemetry's default limit on the events and links of a span.
 """
 PARENTS_MAX = 1024
-"""The most spans of callers for which a node counts the traced requests. At this number, all counts start again."""
+"""The most parent spans for which a node counts the traced requests. At this limit, all counts are cleared."""
 TRACEPARENT_LENGTH = 55
 """The characters of a W3C `traceparent` that identify a span. Later versions of the format may append more."""
 
@@ -76,8 +76,8 @@ class EntryTraces:
         return spans
 
     def start_apply(self, entry: LogEntry) -> list[Span]:
-        """Ends the `replicate` spans of the committed `entry`, and returns a new `apply` span for each sampled write in
-        it. If another leader's entry has replaced the proposed one, the spans of that one end as failed.
+        """Ends the `replicate` spans of the committed `entry`, and returns a new `apply` span for each of its sampled
+        writes. If another leader's entry has replaced the proposed entry, the open spans end as failed instead.
         """
         traced = self._open.get(entry.index)
         if traced is None or traced.term != entry.term:
@@ -134,8 +134,8 @@ class TracingSubmitter:
         self._node = node
         self._tracer = tracer
         self._traced: dict[str, int] = {}
-        """The number of requests that have got a span, by the `traceparent` of their caller. A caller's span that is
-        not sampled has the maximum, so that the rest of its batch is skipped.
+        """The number of traced requests under each parent span, by its `traceparent`. A parent that is not sampled is
+        set to `REQUESTS_PER_PARENT_MAX`, so that the rest of its batch is skipped.
         """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:

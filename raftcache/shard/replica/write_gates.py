@@ -30,7 +30,7 @@ from raftcache.statemachine.operations import Evict, SplitOperation
 
 
 class WriteGate:
-    """The base class of the reasons for which a leader keeps queued writes out of its log for a while."""
+    """The base class of gates. A *gate* is a condition that keeps a leader's queued writes out of its log for a while."""
 
     def is_in_force(self) -> bool:
         """Returns whether this gate may still block a write. If not, it is dropped until it is added again."""
@@ -42,24 +42,24 @@ class WriteGate:
 
 
 class KeyGate(Protocol):
-    """Keeps single writes out of a leader's log because of the keys that they change, while other writes pass them."""
+    """Defers individual writes at a leader because of the keys that they change. Other writes overtake them."""
 
     def try_defer(self, request: Request) -> bool:
-        """Returns False if the write may enter the log now. Otherwise the gate takes the write over, and later refuses
-        it or passes it to `PendingWrites.resume`.
+        """Returns whether the gate has deferred the write; if not, the write may enter the log now. The gate later
+        refuses a deferred write, or passes it to `PendingWrites.resume`.
         """
 
     def has_waiting(self) -> bool:
-        """Returns whether any write that the gate has taken over has not passed it yet."""
+        """Returns whether any deferred write has yet to pass the gate."""
 
     def take_all(self) -> list[Request]:
-        """Removes and returns all writes that the gate has taken over and that have not passed it yet."""
+        """Removes and returns all deferred writes that have yet to pass the gate."""
 
 
 class ClockGate(WriteGate):
-    """Blocks all writes at a new leader until it has agreed the shard time, which every entry carries, with its voters.
+    """Blocks all writes until a new leader and its voters have agreed on the shard time, which every entry carries.
 
-    It stays in force while the replica does not lead, so that it is in place the moment the replica is elected.
+    The gate stays in force while the replica does not lead, so that it is in place the moment the replica is elected.
     """
 
     def __init__(self, raft: Raft, clock: ShardClock) -> None:
@@ -90,8 +90,8 @@ class EvictionGate(WriteGate):
 
 
 class SplitGate(WriteGate):
-    """Blocks writes at the leader of a shard that is being split: all of them during the last step of the copy, and
-    before that while too many changed records wait to be copied. The commands of the split itself always pass.
+    """Blocks writes at the leader of a shard that is being split. Writes wait while too many changed records are still
+    to be copied, and during the last step of the copy. The commands of the split itself always pass.
     """
 
     def __init__(self, raft: Raft, tracker: SplitCopyTracker) -> None:

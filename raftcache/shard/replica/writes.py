@@ -54,7 +54,8 @@ NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 class PendingWrites:
     """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied.
 
-    *Gates* hold queued writes back. The *key gate* sets single writes aside until clients have dropped their copies.
+    A *gate* is a condition that holds queued writes back. The *key gate* sets a write aside until clients have dropped
+    their copies of its keys. A *latch* holds back other writes to a slot while an optimistic transaction commits.
     """
 
     def __init__(
@@ -399,8 +400,8 @@ class PendingWrites:
 def _close_sessions(
     machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int, user: UserId
 ) -> None:
-    """Appends commands that close old sessions, to make space for `opening` new sessions, the last of which belongs to
-    `user`; see `SessionTable.to_close`. Nobody waits for the results of these commands.
+    """Appends commands that close old sessions to make space for new ones; see `SessionTable.to_close`. `opening` is
+    the number of new sessions, and `user` opens the last of them. Nobody waits for the results of these commands.
     """
     for close in machine.sessions_to_close(opening=opening, user=user):
         batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))

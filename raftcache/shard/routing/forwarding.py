@@ -36,10 +36,12 @@ from raftcache.telemetry.tracing import Span
 
 FORMAT = 2
 REPLY_BYTES_MAX = 4 << 20
-"""The most bytes that are read for one payload of forwarded requests. Its first read is served even if it is larger."""
+"""The most bytes that the reads in one forwarded payload may return. The first read is served whatever its size."""
 WRITE_REPLY_BYTES_MAX = 64 << 20
-"""Once the results of one payload exceed this size, further large ones are replaced by errors. A sender plans for at
-most half of it, but cannot know the size of the result that a session has kept for a repeated write.
+"""Once the results of one payload exceed this size, further results that carry values are replaced by errors.
+
+A sender plans for at most half this size. But a retried write gets the result that its session has saved, and the
+sender cannot know how large that result is.
 """
 
 
@@ -47,7 +49,8 @@ def encode_requests(
     shard: ShardId, requests: list[Request], now_ns: int, spans: dict[Request, Span] | None = None
 ) -> bytes:
     """Encodes `requests`, which all belong to `shard`, as one payload. Deadlines are encoded relative to `now_ns`.
-    `spans` has the span of each traced request, below which the receiving node continues the trace.
+
+    `spans` maps each traced request to its span, which becomes the parent span on the receiving node.
     """
     forwarded = []
     for request in requests:
@@ -102,9 +105,9 @@ def decode_requests(
 
 
 def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> bytes:
-    """Encodes the replies to one payload of forwarded requests, in the order of the requests. If they exceed
-    `bytes_max`, results of reads are replaced from the end by an error that asks for a retry; the first read is always
-    kept.
+    """Encodes the replies to one payload of forwarded requests, in the order of the requests. While they exceed
+    `bytes_max`, the last remaining read result is replaced by an error that asks for a retry. The first read result is
+    always kept.
     """
     ordered = sorted(replies, key=_position)
     bodies = [encode_outcome(reply.result) for reply in ordered]

@@ -22,8 +22,8 @@ from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, 
 RESOLUTION: Final = 256
 """The precision of sampling: one sample stands for at most 1/256 of the operations so far in its sampling window."""
 HOT_SHARE_MIN: Final = 0.01
-"""The smallest share of a window's operations at which a key counts as hot. It takes at least three samples; smaller
-shares are noise.
+"""A key is hot if it gets at least this share of a sampling window's operations. This share amounts to at least three
+samples; smaller shares are noise.
 """
 
 NamespacedKey = tuple[int, bytes]
@@ -62,7 +62,7 @@ class KeySampler:
         return operations, {key: count for key, count in counts.items() if count >= count_min}
 
     def _sample(self, operation: Operation) -> None:
-        """Counts all operations since the last sample for the key of `operation`, and picks the next one to sample."""
+        """Attributes all operations since the last sample to the key of `operation`, and schedules the next sample."""
         found = self._key_of(operation)
         if found is not None and len(found[1]) <= KEY_BYTES_CEILING:
             key = found[0], stored_key(found[1])

@@ -71,7 +71,7 @@ class LockWaits:
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:
         """Lets `request` wait for a change of its lock, for at most half of the time to its deadline; the other half is
-        left for the read. If this node has no replica of the shard, or that is not open, the wait ends at the next tick.
+        left for the read. If this node has no open replica of the shard, the wait ends at the next tick.
         """
         waiting = LockWaiter(request, observe, self._registry.owner(request.slot), now_ns)
         lock = lock_key(observe.namespace, observe.name)

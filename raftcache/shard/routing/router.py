@@ -79,8 +79,8 @@ FORWARD_BYTES_MAX = 4 << 20
 FORWARD_REPLY_BYTES_MAX = 32 << 20
 """The most reply bytes that the writes of one forwarded payload may cause. It equals the limit for one transaction."""
 RESPONSE_BYTES_WAITING_MAX = 16 << 20
-"""While more bytes than this of unsent or incomplete responses wait for one node, none of its forwarded reads are
-served. The results of writes come on top; the transport drops responses beyond 128 MiB.
+"""The limit on the bytes of unsent or incomplete responses to one node. Above it, the reads that the node forwards are
+not served. Results of writes may exceed the limit; the transport drops responses beyond 128 MiB.
 """
 
 
@@ -125,8 +125,8 @@ class Router:
         writes that must wait for a recall.
         """
         self._incomplete_response_bytes: dict[NodeId, int] = {}
-        """For each node that has forwarded requests, the bytes of replies that are buffered until the rest of their
-        payload has replies.
+        """The bytes of buffered replies to forwarded requests, by the node that sent them. A reply is buffered until
+        all requests of the same payload have theirs.
         """
         self.lock_waits = LockWaits(registry, ready_queue)
         self.overloaded = 0
@@ -208,9 +208,9 @@ class Router:
     def _queue_follower_reads(self, follower: Replica, waiting: list[Request]) -> list[Request]:
         """Queues the linearizable reads among `waiting` at `follower`, and returns the requests for the leader.
 
-        Those are the writes, the reads that were meant for a leader on this node, and the reads of the cluster
-        metadata. All requests are for the leader while earlier ones wait for it, or while this node's log is slow or
-        full, because a follower applies only what its own disk has synced.
+        The leader gets the writes, the `local_only` reads, and the reads of the cluster metadata. It gets all requests
+        while earlier ones are parked. It also gets all while this node's log is slow or full, because a follower
+        applies only the entries that its own disk has synced.
         """
         reads: list[Request] = []
         others: list[Request] = []
@@ -223,8 +223,9 @@ class Router:
         return others
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
-        """Groups requests by their shard: the one that they name, else that of their session if the cluster metadata
-        lists it or soon may, else the owner of their slot. Slots without an owner give shard -1.
+        """Groups requests by shard. A request that names no shard goes to the shard of its session, if the cluster
+        metadata lists that shard or soon may. Otherwise it goes to the owner of its slot, or to shard -1 if the slot
+        has no owner.
         """
         owner, listed = self._registry.owner, self._registry.metadata.shards
         found: dict[ShardId, list[Request]] = {}
@@ -295,9 +296,10 @@ class Router:
                 self._pending.reply(request, SessionExpired(f"{gone} with its sessions; {unknown}"), shard)
 
     def _keep_until_open(self, shard: ShardId, waiting: list[Request], now_ns: int) -> list[Request]:
-        """Holds requests back until the child `shard` is open. The split's own commands pass, and are returned.
+        """Holds requests back until the child `shard` is open. Returns the split's own commands, which do not wait.
 
-        A request waits no longer than it would for a leader, because any client can name such a shard in a session id.
+        A request waits no longer than it would for a leader, because any client can name a filling child in a session
+        id.
         """
         passing = []
         for request in waiting:
@@ -327,10 +329,13 @@ class Router:
         """Refuses the writes for which there is no disk space or memory with `StorageFull`, and returns the other
         requests.
 
-        Reads pass. So do changes of the cluster metadata, because moving a replica away frees a full disk, and the
-        command that opens a new shard, whose slots nobody serves until then. Deletes pass
-        while the log has space for them, because they free a full state, and so do the sessions that they need, whose
-        number is bounded.
+        These requests always pass:
+        - reads;
+        - changes of the cluster metadata, because moving a replica away frees a full disk;
+        - the command that opens a new shard, whose slots nobody serves until then.
+
+        Deletes pass while the log has space for them, because they shrink a full state. So does opening a session:
+        deletes need one, and the number of sessions is bounded.
         """
         refusal = self._space_guard.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
         if not refusal:
@@ -370,8 +375,8 @@ class Router:
     # --- Forwarding ---------------------------------------------------------------------------------------------------
 
     def _forward_to_leader(self, shard: ShardId, leader: NodeId, waiting: list[Request], now_ns: int) -> None:
-        """Forwards requests to the node that leads `shard`. Writes that cannot be repeated travel apart from the others,
-        because they may wait there for the cache of a client, and a payload has only one response.
+        """Forwards requests to the node that leads `shard`. Writes that cannot be retried are sent in separate
+        payloads. They may wait at the leader for a recall, which would delay all other replies of their payload.
         """
         unrepeatable = [request for request in waiting if _is_unrepeatable(request)]
         if unrepeatable:
@@ -596,7 +601,9 @@ def _unreplied(requests: Iterable[Request]) -> list[Request]:
 
 
 def _serves_restore(request: Request) -> bool:
-    """Returns whether the request is allowed during a restore. A split that began before it must be able to end."""
+    """Returns whether the request is allowed during a restore. Split operations are allowed, so that a split that began
+    before the restore can finish.
+    """
     return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces, SplitOperation))
 
 

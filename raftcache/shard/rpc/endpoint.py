@@ -202,8 +202,8 @@ class RpcEndpoint:
         self._register(rpc.number, on_request)
 
     def serve_direct(self, rpc: Rpc[bytes, bytes], handler: _RawHandler) -> None:
-        """Registers a handler as `serve_deferred` does, but this node's own calls skip the checks of the outcome, which
-        take 2 us. So the handler must respond exactly once.
+        """Like `serve_deferred`, but calls from this node reach `handler` directly, which saves 2 us. Nothing then
+        drops a second response, so the handler must respond exactly once.
         """
         self.serve_deferred(rpc, handler)
         self._direct_handlers[rpc.number] = handler
@@ -232,7 +232,7 @@ class RpcEndpoint:
             raise self._report(from_node, refusal) from error
 
     def _error_for_caller(self, from_node: NodeId, rpc_number: int, raised: Exception) -> RaftCacheError:
-        """Returns the error to send for a handler's exception. After an unexpected one, the outcome is unknown."""
+        """Returns the error to send for a handler's exception. An unexpected exception becomes `OutcomeUnknown`."""
         if isinstance(raised, RaftCacheError):
             return raised
         return self._report(from_node, OutcomeUnknown(f"node {self._node} failed on RPC {rpc_number}: {raised!r}"))

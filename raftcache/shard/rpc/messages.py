@@ -20,7 +20,7 @@ from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAlloc
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
 FORWARD: Final = Rpc(1, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Forwards client requests to a node with a replica of their shard. `routing.forwarding` makes the bytes."""
+"""Forwards client requests to a node with a replica of their shard. `routing.forwarding` encodes the payloads."""
 
 
 class ForwardedRequest(Packed, gc=False):
@@ -59,8 +59,8 @@ response, the caller tries another node.
 # --- Raft groups ------------------------------------------------------------------------------------------------------
 
 COALESCED_HEARTBEAT: Final = Rpc(68, bytes, bytes, timeout_ms=1000)
-"""Stands for the heartbeats of all quiesced groups that the sender leads and that have a follower on the receiver.
-`raft_groups.coalesced_heartbeats` defines the bytes.
+"""Replaces the heartbeats of all quiesced groups that the sender leads and that have a follower on the receiver.
+`raft_groups.coalesced_heartbeats` defines the payload's format.
 """
 
 
@@ -120,7 +120,7 @@ class GroupMembers(Struct):
 
 
 GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=2000)
-"""Returns the members of those of the given shards that the receiver leads."""
+"""Returns the Raft group members of each given shard that the receiver leads."""
 
 # --- Cluster metadata -------------------------------------------------------------------------------------------------
 
@@ -158,7 +158,9 @@ class ClockReading(Struct):
     log_term: Term = Term(0)
     """The term of the last entry that the replica has appended since it started."""
     leader_time_ms: U64 = 0
-    """The shard time that a leader last told the replica, plus the time since; 0 if none has since it started."""
+    """The shard time that the replica last got from a leader, plus the time elapsed since. It is 0 if the replica has
+    got none since it started.
+    """
 
 
 READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
@@ -203,7 +205,9 @@ class EncodedReplicaUsage(Struct, array_like=True):
     applied_index: int
     allocation: QuotaAllocation
     counters: list[tuple[NamespaceTotals, U64, U64]]
-    """For each namespace of the allocation, its totals, and the bytes and the keys of quota that a write lacked."""
+    """`(totals, missing bytes, missing keys)` for each namespace in `allocation`, in the same order. The last two are
+    the quota that a write lacked.
+    """
 
 
 class NamespaceUsageReport(Struct, array_like=True):
@@ -233,8 +237,9 @@ class SuspendedPart(Struct):
 AdoptingShards = dict[ShardId, list[SuspendedPart]]
 
 ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
-"""Makes the receiver fetch the list of namespaces of the given epoch from the sender, and propose it to the shards that
-it leads. Returns the shards whose replica there has applied the list, or None if the receiver still lacks it.
+"""Makes the receiver fetch the namespace list of the given epoch from the sender, and propose it to the shards that it
+leads. Returns the shards whose replicas on the receiver have applied the list, or None if the receiver has not fetched
+it yet.
 """
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
@@ -253,16 +258,18 @@ class HistoryRequest(Struct):
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
-    """The slots whose changes the caller wants. They are fewer than the shard's if the caller watches its child."""
+    """The slot ranges whose changes the caller wants. A caller that watches a child of `shard` asks only for the
+    child's slots.
+    """
     after: U64
     through: U64
-    """The last revision of the page, as its first piece gave it; 0 when requesting the first piece."""
+    """The page's last revision, copied from the response with its first piece; 0 when requesting the first piece."""
     offset: U64
     """The number of bytes of the page that the caller already has."""
 
 
 class HistoryPiece(Struct, tag=True):
-    """One piece of an encoded page of changes. The whole page ends with the revision `through`, and has `page_bytes`."""
+    """One piece of an encoded page of changes. `through` is the page's last revision, and `page_bytes` its size."""
 
     through: U64
     age_ns: U64
@@ -358,7 +365,7 @@ SLOT_HASHES: Final = Rpc(39, SlotHashesRequest, SlotHashes | None, timeout_ms=40
 # --- Log repair -------------------------------------------------------------------------------------------------------
 
 SpanFields = tuple[Term, Index, Index, Term]
-"""A run of log entries of one term: that term, the first and the last index, and the term of the entry before."""
+"""Consecutive log entries of one term, as `(term, first index, last index, term of the preceding entry)`."""
 
 
 class LogSpansRequest(Struct):
@@ -372,7 +379,7 @@ class LogSpansRequest(Struct):
     commit: Index
     """The sender's commit index. It needs no entries up to there."""
     log_incomplete: bool
-    """Whether the sender itself lacks entries, and does not merely help another replica."""
+    """Whether the sender's own log lacks entries. If not, it asks only to help another replica."""
 
 
 class LogSpans(Struct):
@@ -406,17 +413,19 @@ class LogOffer(Struct):
     to: ReplicaId
     sender: ReplicaId
     log_end: tuple[Term, Index]
-    """The term and index of the sender's last entry. The sender votes only for a log that reaches it."""
+    """The term and index of the sender's last entry. It votes only for a candidate that is at least as up to date."""
 
 
 OFFER_LOG: Final = Rpc(36, LogOffer, None, timeout_ms=2000)
-"""Makes a replica that has a state machine fetch the sender's entries if it lacks them, so that it can be elected."""
+"""Offers the log of a replica without a state machine to a replica that has one. The receiver fetches the entries that
+it lacks, so that it can be elected.
+"""
 
 # --- Backups ----------------------------------------------------------------------------------------------------------
 
 
 class MakeBackupCopyRequest(Struct):
-    """A request to copy a shard's state, with at least the entries up to `index_min`, for the backup with this id."""
+    """A request to copy a shard's state for a backup. The state must include all entries up to `index_min`."""
 
     backup: int
     shard: ShardId
@@ -431,7 +440,7 @@ class BackupCopyStatus(Struct):
     copy: int
     """The copy's id, or 0 while it is not made yet."""
     age_ms: int
-    """How long ago the copied state was fixed."""
+    """How long ago the copy was taken."""
 
 
 MAKE_BACKUP_COPY: Final = Rpc(44, MakeBackupCopyRequest, BackupCopyStatus, timeout_ms=1500)
@@ -439,7 +448,7 @@ MAKE_BACKUP_COPY: Final = Rpc(44, MakeBackupCopyRequest, BackupCopyStatus, timeo
 
 
 class ReadBackupCopyRequest(Struct):
-    """A request for the bytes at `offset` of the copy with the id `copy`, which a backup has of a shard."""
+    """A request for the bytes at `offset` in a shard's backup copy. `copy` is the id of the backup copy."""
 
     backup: int
     shard: ShardId
@@ -452,7 +461,7 @@ READ_BACKUP_COPY: Final = Rpc(45, ReadBackupCopyRequest, bytes, timeout_ms=10_00
 
 
 class ReleaseBackupCopyRequest(Struct):
-    """A request to free the copy that a backup has of a shard."""
+    """A request to free a shard's backup copy."""
 
     backup: int
     shard: ShardId
@@ -465,7 +474,7 @@ RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseBackupCopyRequest, None, timeout_ms=
 
 
 class ShardClosedNotice(Struct):
-    """The news that a split has closed `shard`, whose slots now belong to `first_child` and the shard after that."""
+    """Announces that a split has closed `shard`. Its slots now belong to `first_child` and `first_child + 1`."""
 
     shard: ShardId
     first_child: ShardId

@@ -45,18 +45,26 @@ LAST_STEP_BATCHES: Final = 2
 batches (`EngineSettings.split_batch_bytes`).
 """
 SLOW_WRITES_BATCHES: Final = 1024
-"""Writes are slowed at the latest when the changed records fill this many batches. Their keys then take some 20 MB."""
+"""A split slows writes at the latest when the records that it must copy again fill this many batches. Their keys then
+take some 20 MB of memory.
+"""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
-"""The split is aborted when the changed records fill this many batches, as they may while a child does not respond."""
+"""A split is aborted when the records that it must copy again fill this many batches. That can happen while a child
+does not respond.
+"""
 SLOWING_NS_MIN: Final = 100 * NS_PER_MS
 SLOWING_NS_MAX: Final = 1_000 * NS_PER_MS
-"""A split stops slowing writes once a batch has been in flight for twice as long as the one before. These two constants
-bound that time. A tick may pass before it is noticed.
+"""A split stops slowing writes once a batch has been in flight for twice as long as the previous batch took. This
+timeout is clamped to `[SLOWING_NS_MIN, SLOWING_NS_MAX]`, and may fire one tick late.
 """
 PAUSE_NS: Final = 100 * NS_PER_MS
-"""How long a split's last step may pause writes before it is postponed. A tick may pass before that is noticed."""
+"""How long a split's last step may pause writes. After this timeout, which may fire one tick late, writes resume and
+the step is postponed.
+"""
 SHORT_PAUSES: Final = 3
-"""How many attempts at a split's last step get only `PAUSE_NS`. Then that doubles, for slow disks and distant nodes."""
+"""The number of attempts at a split's last step that time out after `PAUSE_NS`. Each further attempt doubles the
+timeout, to allow for slow disks and distant nodes.
+"""
 PAUSE_NS_MAX: Final = 32 * PAUSE_NS
 PAUSE_AGAIN_NS: Final = 1_000 * NS_PER_MS
 """How long writes go on before a split pauses them again to retry its last step."""
@@ -114,12 +122,12 @@ class SplitCopy:
         self._command_bytes_max = max(
             context.env.settings.raft.entry_bytes_max, context.env.settings.raft.append_bytes_max
         )
-        """The cost at which any batch ends. A frame between nodes has room for this much and the largest record."""
+        """The hard limit on a batch's cost. A frame between nodes has room for this much plus the largest record."""
         self._term = replica.raft.term
         self._tracker = SplitCopyTracker()
         self._gate = SplitGate(replica.raft, self._tracker)
         self._numbers = dict.fromkeys(split.children, 0)
-        """The number of the last `ImportRecords` for each child."""
+        """The sequence number of the last `ImportRecords` that was sent to each child."""
         self._unconfirmed: dict[ShardId, ImportRecords] = {}
         """The commands of the current batch that their child has not confirmed yet."""
         self._to_resend: list[ShardId] = []
@@ -132,7 +140,7 @@ class SplitCopy:
         self._bytes_per_second = 0
         """The value of the setting `jobs.bytes-per-second` from which `_paced_until_ns` was computed."""
         self._paced_until_ns = 0
-        """The time before which the setting `jobs.bytes-per-second` lets the pass in key order send nothing."""
+        """The earliest time at which the rate limit `jobs.bytes-per-second` lets the pass send again."""
         self._due_bytes = 0
         """The cost that the pass must send, regardless of the rate limit, before the next batch of changed records. It
         is twice the cost of the last such batch, so the pass is faster than clients can add records.
@@ -142,7 +150,7 @@ class SplitCopy:
         self._pauses = 0
         self._pause_began_ns = self._next_pause_ns = 0
         self._compared: Index | None = None
-        """The log index as of which the last batch has compared the children's checksums, or None if it has not."""
+        """The applied index at which the checksums in the last batch were computed, or None if it had none."""
         self._is_closing = False
 
     @property
@@ -258,8 +266,8 @@ class SplitCopy:
         self._send_batch(batch, compare=False)
 
     def _add_next_records(self, batch: SplitCopyBatch, now_ns: int) -> None:
-        """Adds the next records in key order to `batch`, and charges them to the setting `jobs.bytes-per-second`
-        unless they are needed to keep up with the clients' writes.
+        """Adds the next records of the pass to `batch`. They count against the rate limit `jobs.bytes-per-second`,
+        unless the pass must send them to keep up with the clients' writes.
         """
         count, size = batch.add_next(self._batch_bytes)
         self.copied_records += count

@@ -43,7 +43,7 @@ class SplitPoint(Struct, frozen=True):
 
 
 class SplitPoints(Struct, frozen=True):
-    """Where the shard with the slots `[lo, hi)` is best split, by its records, by its load and by its size."""
+    """The best points at which to split the shard with the slots `[lo, hi)`: by record count, by load and by size."""
 
     lo: Slot
     hi: Slot

@@ -39,7 +39,9 @@ from raftcache.statemachine.operations import AbortSplit, Result
 from raftcache.statemachine.split import open_commands
 
 REPEAT_EVERY_TICKS: Final = 3
-"""The ticks after which a closed shard's leader again opens the children that have not responded, and tells all nodes."""
+"""The retry interval, in ticks, of a closed shard's leader. Each retry opens the children that have not responded, and
+tells all nodes that the shard is closed.
+"""
 PROGRESS_EVERY_TICKS: Final = 10
 PROGRESS_STEP_PERCENT: Final = 2
 """A split's progress is written to its job in steps of at least this size, because each update goes to every node."""
@@ -54,7 +56,7 @@ class ChildOpenProgress:
     """The progress of opening the two children of a closed shard that this node leads."""
 
     next_tick: int = 0
-    """The tick at which the children are again told to open, and all nodes that the parent is closed."""
+    """The next tick at which the leader tells the children to open, and tells all nodes that the parent is closed."""
     opened: set[ShardId] = field(default_factory=set)
     split_copy: SplitCopy | None = None
     """The copy that closed the shard, or None if another leader made it."""
@@ -65,7 +67,7 @@ class Splitter:
 
     def __init__(self, context: SplitContext, update_metadata: UpdateMetadata) -> None:
         self.split_copies: dict[ShardId, SplitCopy] = {}
-        """The copies that this node makes, or has stopped because they failed, by the shard that is being split."""
+        """The split copies on this node, by parent shard. They include copies that have failed and stopped."""
         self._context = context
         self._env = context.env
         self._registry = context.registry
@@ -106,8 +108,8 @@ class Splitter:
                 self._campaign_if_leaderless(replica)
 
     def on_applied(self, replica: Replica) -> None:
-        """Continues a split at once after `replica` has applied entries that may have opened or closed its shard, or
-        that the last step of a copy was waiting for.
+        """Continues a split at once after `replica` has applied entries. The entries may have opened or closed its
+        shard, or unblocked the last step of the split copy.
         """
         split = self._listed_split(replica.shard)
         if not replica.is_open:

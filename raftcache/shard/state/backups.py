@@ -41,7 +41,9 @@ another replica.
 BACKUP_COPY_NS: Final = 60_000 * NS_PER_MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 BACKUP_COPY_NS_PER_BYTE: Final = 1_000
-"""The time that each byte of state adds to `BACKUP_COPY_NS`: a second per megabyte, a sixteenth of the usual rate."""
+"""The time that each byte of state adds to the timeout `BACKUP_COPY_NS`. It allows for copying at 1 MB/s, a sixteenth
+of the usual rate.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -61,8 +63,8 @@ class HeldBackupCopy:
 
 
 class BackupCopies:
-    """Makes point-in-time copies of this node's replicas for backups, serves their bytes, and frees them when they are
-    released, idle, or in the way of a full disk.
+    """Makes point-in-time copies of this node's replicas for backups, and serves their bytes. A copy is freed when its
+    backup releases it or goes idle, or when the disk is nearly full.
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, flusher: Flusher) -> None:
@@ -105,7 +107,8 @@ class BackupCopies:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def on_make(self, request: MakeBackupCopyRequest) -> BackupCopyStatus:
-        """Starts a copy of the shard for a backup, unless it has one, and returns its status. It serves `MAKE_BACKUP_COPY`.
+        """Serves `MAKE_BACKUP_COPY`: starts a copy of the shard unless the backup has one, and returns the copy's
+        status.
 
         Raises: `PreconditionFailed` if this node cannot make the copy; the backup should try another node.
         """
@@ -222,7 +225,8 @@ class BackupCopies:
         return refusal
 
     def _spare_disk_bytes(self) -> int:
-        """Returns the disk space that copies may still take; it is negative if they must be dropped. It leaves twice
-        `disk_free_bytes_min` free, so that they give way well before the node refuses writes.
+        """Returns the disk space that is left for copies. A negative result means that copies must be dropped.
+
+        Twice `disk_free_bytes_min` is kept free, so that copies are dropped well before the node refuses writes.
         """
         return self._env.disk_free() - 2 * self._env.settings.storage.disk_free_bytes_min

@@ -39,8 +39,8 @@ from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.wal.wal import ReplicaWrite
 
 CATCH_UP_LOG_FACTOR = 8
-"""How many times `log_bytes_max` the log may grow to while followers still need its entries. By default that is 8 GiB:
-10 GiB of state may take 20 minutes to arrive while clients write 6.5 MB/s.
+"""While followers still need its entries, the log may grow to this multiple of `log_bytes_max`, or 8 GiB by default.
+That covers writes of 6.5 MB/s during the 20 minutes that a snapshot of 10 GiB may take.
 """
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
@@ -51,18 +51,18 @@ before they can be closed.
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 RETAINED_DIVISOR = 8
-"""A checkpoint is due when the pages that the previous one retains reach the state's size divided by this."""
+"""A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 FLUSH_BYTES_FACTOR = 32
 """Flushing a memtable may grow the database's file by this many times the memtable's size. In a large state, a small
 record takes 256 bytes in memory and two new pages on disk.
 """
 FREE_SPACE_DIVISOR = 4
-"""The retained pages and the unflushed writes of all replicas may take the free disk space divided by this. The rest is
-for what is written while their checkpoints run.
+"""The retained pages and unflushed writes of all replicas may take a quarter of the free disk space. The rest is
+reserved for the writes that arrive while checkpoints run.
 """
 LOW_SPACE_BYTES_MIN = 4 << 20
-"""However full the disk is, retained pages and unflushed writes below this size make no checkpoint due. A checkpoint
-writes up to a tenth of that for its own records.
+"""Low disk space triggers a checkpoint only once a replica's retained pages and unflushed writes reach this size. The
+checkpoint's own records take up to a tenth of this size.
 """
 
 
@@ -184,7 +184,8 @@ class Checkpointer:
         """Returns how urgently the replica needs a checkpoint, as the largest fraction of a limit that it has used. At
         1 or more a checkpoint is due. `space_bytes` is the replica's share of the free disk space.
 
-        The three replicas of a group have consecutive ids, and are due at the full limits, at 7/8 and at 6/8 of them.
+        To stagger the checkpoints of a group, the limits are scaled by 1, 7/8 or 6/8, depending on the replica's id.
+        The three replicas of a group have consecutive ids.
         """
         machine, settings = replica.machine, self._settings
         assert machine is not None, f"replica {replica.replica_id} has no state"

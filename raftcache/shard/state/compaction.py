@@ -28,7 +28,7 @@ BEGIN_EVERY_TICKS: Final = 50
 
 
 class StateCompactor:
-    """Replaces the databases of this node's replicas by compact copies when most of their files is unused."""
+    """Replaces the database of a replica on this node by a compact copy when most of its file is unused."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, leader_transfers: LeaderTransfers
@@ -60,7 +60,7 @@ class StateCompactor:
             self._requested.add(replica.replica_id)
 
     def indexes_needed(self, replica: Replica) -> list[Index]:
-        """Returns the index after which a running compaction needs the replica's log, as a list of at most one."""
+        """Returns `[index]` if a running compaction needs the replica's log entries after `index`, or else `[]`."""
         return [self._index] if replica is self._replica else []
 
     def on_log_compacted(self, replica: Replica, index: Index) -> None:
@@ -86,7 +86,7 @@ class StateCompactor:
             self._lifecycle.replace_state(replica, snapshot)
 
     def _begin(self, replica: Replica | None) -> None:
-        """Starts to copy the checkpoint of `replica`, unless that has stopped or is gone."""
+        """Starts to copy the checkpoint of `replica`, unless the replica has stopped or is gone."""
         checkpoint = replica.log.snapshot() if replica is not None else None
         if replica is None or checkpoint is None or not self._registry.has_state(replica):
             return

@@ -53,20 +53,20 @@ PAGES_PER_RECORD = 2
 size.
 """
 FREE_SPACE_DIVISOR = 8
-"""A memtable is written once its size reaches its state's free space divided by this."""
+"""A memtable is written once its size, multiplied by this, reaches the free space of the replica's state."""
 BACKLOG_BYTES = 64 << 10
-"""When flushing lags behind applied writes by more than this many bytes, it writes `BACKLOG_RECORDS` at a time."""
+"""When the flusher lags behind applied writes by more than this many bytes, its slices grow to `BACKLOG_RECORDS`."""
 BACKLOG_RECORDS = 192
-"""The records per slice while the flusher is behind. Several slices block the event loop anyway, so they share a
-commit. Their pages take less than a megabyte.
+"""The records per slice while the flusher is behind. It would write several small slices without a pause anyway, and
+one large slice needs only one LMDB commit. The pages of such a slice take less than a megabyte.
 """
 REMOVED_KEYS_MAX = 1024
-"""A memtable with this many removed keys is written early, unless they are scattered. A scan passes over that many in
-half a millisecond.
+"""A memtable with this many removed keys is written early, unless they are scattered. Scans must skip their tombstones,
+which takes half a millisecond for this many.
 """
 REMOVED_TOGETHER_MAX = 256
-"""With fewer adjacent removals than this, a memtable's removals count as scattered: a scan passes over at most 16 for
-each key that it finds.
+"""A memtable's removed keys count as scattered if every block of adjacent keys has fewer than this many. A scan then
+skips at most 16 tombstones for each key that it finds.
 """
 
 
@@ -93,8 +93,7 @@ class Flusher:
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
         self._backlog_bytes = 0
-        """The bytes that the next slices must write to keep up. Applied entries add twice what they put in memtables.
-        """
+        """The bytes that the next slices must write to keep up. Each byte that is added to a memtable counts twice."""
         self._storing: dict[ReplicaId, Replica] = {}
         """The replicas with frozen memtables, in the order in which they are written."""
         self._flush_callbacks: dict[ReplicaId, list[Callable[[], None]]] = {}
@@ -102,8 +101,8 @@ class Flusher:
         self._scheduled = False
 
     def tick(self) -> None:
-        """Checks the free space of the states, extends their in-memory indexes, and continues writing memtables. It
-        takes a few milliseconds at most, however many shards there are.
+        """Checks the free space of each replica's state, continues building its in-memory indexes, and continues
+        writing memtables. A call takes a few milliseconds at most, however many shards there are.
         """
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         checksums_left_ns, now_ns = CHECKSUMS_NS_PER_TICK, self._env.clock.monotonic_ns
@@ -236,11 +235,12 @@ class Flusher:
         self._schedule_slice()
 
     def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
-        """Begins to flush the replica's memtable to LMDB, unless the replica has applied only a part of a log entry: a
-        flushed state must be that of one log index.
+        """Begins to flush the replica's memtable to LMDB, unless a log entry is only partly applied. A flushed state
+        must match exactly one log index.
 
-        In that case the replica goes to the end of the queue. Meanwhile its memtable is written if it has many adjacent
-        removed keys. Otherwise the largest memtable is written if all together exceed their limit.
+        If an entry is partly applied, the replica goes to the end of the queue. Its memtable is still written if it has
+        many adjacent removed keys. Otherwise, if the node's memtables together exceed their limit, the largest is
+        written.
         """
         replica.pause_between_entries(machine.mid_entry)
         if not machine.mid_entry:

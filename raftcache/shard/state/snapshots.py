@@ -91,8 +91,8 @@ class SnapshotTransfers:
         return {shard: message for shard, (message, _, _) in self._failures.items()}
 
     def _note_failure(self, shard: ShardId, action: str, error: RaftCacheError) -> None:
-        """Records that this node could not make or receive (`action`) a snapshot. A repeated failure keeps its first
-        message, because jobs store that in the cluster metadata.
+        """Records that a snapshot has failed on this node. `action` is "make" or "receive". A repeated failure keeps
+        its first message, because jobs store the message and would otherwise rewrite the cluster metadata.
         """
         message = f"node {self._registry.node_entry.name} cannot {action} a snapshot of shard {shard}: {error.message}"
         if (known := self._failures.get(shard)) is not None and known[1] is type(error):
@@ -100,7 +100,7 @@ class SnapshotTransfers:
         self._failures[shard] = message, type(error), self._env.timers.now
 
     def drop_unused(self) -> None:
-        """Deletes the snapshots that were unused for `KEEP_TICKS`, and forgets the failures from before then."""
+        """Deletes the snapshots that were unused for `KEEP_TICKS`, and forgets failures that are at least as old."""
         oldest_tick = self._env.timers.now - KEEP_TICKS
         self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
@@ -109,7 +109,7 @@ class SnapshotTransfers:
                 self._drop(outgoing)
 
     def close(self) -> None:
-        """Makes sure that no further transfer starts. The next start deletes the snapshots that are left."""
+        """Prevents further transfers. Leftover snapshots are deleted when the node starts again."""
         self._closed = True
 
     def install(self, replica: Replica, ready: Ready) -> None:

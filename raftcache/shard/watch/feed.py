@@ -23,11 +23,12 @@ from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, Wat
 from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
-"""The most pages of one shard's changes that are being fetched from other nodes or wait for delivery. That is one each
-for the newest and the oldest `CursorGroup`, and for the two that were so before.
+"""The most pages of one shard's changes that are being fetched from other nodes or wait for delivery. Two are for the
+newest and the oldest `CursorGroup`, and two for the groups that were newest and oldest before them.
 """
 WATCHER_COST: Final = 64
-"""The cost of one message to one watcher. The unit of watch work is looking at one change, which takes some 2.5 us."""
+"""The cost of sending one message to one watcher. One unit of cost is the work of examining one change, about 2.5 us.
+"""
 
 
 class ShardFeed:
@@ -69,15 +70,15 @@ class ShardFeed:
         self._groups: dict[int, CursorGroup] = {}
         """The groups, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
-        """Maps a revision to the page after it that was requested from another node, or to an error. The value is None
-        while the request is in flight, or is to be repeated.
+        """The pages requested from other nodes, keyed by the revision after which each begins. A value is the page, an
+        error, or None while the request is in flight or waits for a retry.
         """
         self._failed: list[int] = []
         """The revisions in `_fetches` whose request no replica could serve. The next tick repeats them."""
 
     def tick(self, now_ns: int) -> bool:
-        """Lets failed fetches be retried, and schedules delivery. Returns False if the source of changes has not been
-        caught up with a leader for an election timeout, so that watchers may be missing some.
+        """Lets failed fetches be retried, and schedules delivery. Returns False if watchers may be missing changes,
+        because the feed's source was last caught up with a leader more than an election timeout ago.
         """
         if self._histories.current(self.shard) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))

@@ -179,7 +179,9 @@ class WatchHistories:
         """
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
-        """The delivery work that each shard's new changes cause: one per change and per KiB. `WatchHub` empties it."""
+        """An estimate of the work to deliver each shard's new changes to watchers: one unit per change, plus one per
+        KiB. `WatchHub` empties the dict.
+        """
         self._bytes_max = settings.storage.watch_history_bytes
         self._clock = env.clock
         self._registry = registry

@@ -38,20 +38,20 @@ from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.tables.changes import Change
 
 PUSH_COMMITS_TICKS: Final = 30
-"""For how many ticks a leader announces commits at once after a follower has requested it. The request is repeated
-three times as often.
+"""After a `PUSH_COMMITS` request, a leader announces each commit immediately for this many ticks. The follower renews
+the request after a third of that time.
 """
 PAGES_PER_RESPONSE: Final = 8
-"""The size of a fetched page, in multiples of `PAGE_BYTES`. A node falls behind a shard that writes more than this per
-round trip: some 2,000 overwrites of 100 bytes.
+"""The size of a fetched page, in multiples of `PAGE_BYTES`. That is about 2,000 overwrites of 100 bytes. If a shard
+writes more than this per round trip, the fetching node falls behind.
 """
 
 
 _OnPiece = Callable[[HistoryResponse | RaftCacheError], None]
 
 OnPage = Callable[[HistoryPage | RaftCacheError | None, int], None]
-"""The callback of a fetch. It gets the page, an error for the watchers that need it, or None if the fetch should be
-repeated later. It also gets the nanoseconds since the serving replica was last caught up.
+"""The callback of a fetch, called with `(outcome, age)`. The outcome is the page, an error to pass to the watchers, or
+None if the fetch should be repeated later. The age is the nanoseconds since the serving replica was last caught up.
 """
 
 
@@ -96,7 +96,7 @@ class HistoryFetcher:
         """For each shard, the tick until which the local replica announces commits at once."""
 
     def tick(self) -> None:
-        """Responds to all waiting requests, and stops announcing commits at once where nobody has asked lately."""
+        """Responds to all waiting history requests, and ends the effect of `PUSH_COMMITS` requests that have expired."""
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
         for shard, until in list(self._push_until_tick.items()):
@@ -188,7 +188,7 @@ class HistoryFetcher:
                 self._respond(request, respond, may_wait=False)
 
     def _respond(self, request: HistoryRequest, respond: _OnPiece, *, may_wait: bool) -> None:
-        """Responds to `request`. With `may_wait`, one that finds no new changes is held back instead."""
+        """Responds to `request`. If there are no new changes and `may_wait` is set, it queues the request instead."""
         shard, history = request.shard, self._histories.running(request.shard)
         if history is None:
             respond(None)
@@ -226,7 +226,9 @@ class HistoryFetcher:
             self._rpc.call(leader, PUSH_COMMITS, shard, ignore_response, deadline_ns)
 
     def on_push_request(self, shard: ShardId) -> None:
-        """Makes the shard's replica announce each commit to its followers at once, for a while. It serves `PUSH_COMMITS`."""
+        """Serves `PUSH_COMMITS`: for the next `PUSH_COMMITS_TICKS`, the shard's replica announces each commit to its
+        followers immediately.
+        """
         self._push_until_tick[shard] = self._timers.now + PUSH_COMMITS_TICKS
         self._push_commits(shard, True)
 
@@ -247,7 +249,9 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
-    """Returns the error for changes from before a split whose shard does not respond. They may still exist."""
+    """Returns the error for a fetch of changes from before a split, when the ancestor shard does not respond. The
+    changes may still exist.
+    """
     return Unavailable(
         f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
         "resume from the position, on any node",

@@ -37,21 +37,21 @@ from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 CURSOR_BYTES: Final = 2_000
 """The memory that a watcher of one key takes, with its cursor."""
 COST_PER_TURN: Final = 32 * WATCHER_COST
-"""The base budget of watch work per event-loop iteration, in the unit of `WATCHER_COST`. A write to one of many
-connections takes 160 us, so 32 of them block the loop for 5 ms.
+"""The base budget of watch work per event-loop iteration: the cost of 32 messages to watchers. With many connections,
+each write takes 160 us, so 32 block the loop for 5 ms.
 """
 COST_PER_APPLIED: Final = 3
-"""The extra budget for each change applied in the same event-loop iteration: to match it, to send it, and to catch up.
-Without it, writers would outrun watchers.
+"""Each applied change adds this much to the budget for watch work in the same event-loop iteration. That pays for
+matching the change, sending it, and catching up. Without it, writers would outrun watchers.
 """
 BUDGET_NS: Final = 3 * TURN_BUDGET_NS
-"""The time limit of watch work per event-loop iteration. It is three times that of applying, so that writers do not
-outrun watchers.
+"""The time limit of watch work per event-loop iteration. It is three times the limit for applying entries, so that
+writers do not outrun watchers.
 """
 AT_ONCE_MAX: Final = 64
 """The number of watchers that `for_each` handles before it returns."""
 CURSORS_AFTER_SPLIT_FACTOR: Final = 2
-"""The multiple of the node's limit on cursors up to which splits may add cursors to running watchers."""
+"""Splits add cursors to running watchers. They may raise the node's cursors to this many times its usual limit."""
 PAUSE_NS_MAX: Final = 10_000 * NS_PER_MS
 """A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
 a network.

@@ -140,8 +140,8 @@ class WatchCursor:
         self.watcher = watcher
         self.shard = shard
         self.spans = spans
-        """The slot ranges of the shard, each with the revision after which the watch began there. The revisions differ
-        if the slots were in different shards then.
+        """The shard's slot ranges, as `(lo, hi, revision after which the watch began)`. The revisions differ if the
+        slots were in different shards when the watch began.
         """
         self.from_now = from_now
         self.start_max = max([start for _, _, start in spans])
@@ -211,7 +211,7 @@ class CursorGroup:
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """Removes a cursor without saving the group's revision in it, as `WatchCursor.leave_group` would."""
+        """Removes a cursor. Unlike `WatchCursor.leave_group`, it does not save the group's revision in the cursor."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         filter_groups = self._by_prefix[prefix]
         del filter_groups[selection].cursors[cursor]
