@@ -40,7 +40,7 @@ from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, S
 PUTS_AT_ONCE: Final = 64
 """The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
-"""The least work, in `KeyTable.work_bytes`, that a command does on removing the keys of leases before it may pause."""
+"""A command that removes the keys of leases may pause only after this much work, in `KeyTable.work_bytes`."""
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
 )
@@ -153,7 +153,7 @@ class EntryApplier:
         return self._sessions.admit(stamp, index, position)
 
     def _reply_to_retry(self, operation: Operation, stamp: SessionStamp, cached: Result) -> Result:
-        """Returns `cached`, or a `Failure` if that is the result of another operation with the same stamp."""
+        """Returns the `cached` result, or a `Failure` if a different operation with the same stamp produced it."""
         self._keys.work_bytes += value_bytes(cached)
         digest = self._sessions.cached_digest(stamp) if is_compared(stamp) else None
         return cached if digest is None else retry_refusal(operation, digest) or cached

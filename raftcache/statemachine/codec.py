@@ -301,7 +301,9 @@ def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
 
 
 def namespaces_epoch_of(data: bytes) -> int:
-    """Returns the `namespaces_epoch` of a log entry that `decode_batch` has accepted."""
+    """Returns the epoch of the namespace list in which the log entry's namespaces were looked up. `decode_batch` must
+    have accepted the entry.
+    """
     epoch: int = _EPOCH.unpack_from(data, _EPOCH_AT)[0]
     return epoch
 

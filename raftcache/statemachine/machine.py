@@ -98,7 +98,7 @@ class StateMachine:
         self.applied_term = state.applied_term
         inventory = ShardUsage.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
-        """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970.
+        """An upper bound on the wall-clock time at the shard time `clock_ms`, in milliseconds since 1970.
 
         It is 0 until an entry has stated it.
         """
@@ -238,7 +238,9 @@ class StateMachine:
 
     @property
     def state_hash(self) -> int:
-        """The 128-bit hash of all keys, which replicas compare. It sums over the slots: too slow for every entry."""
+        """The 128-bit hash of all keys, which replicas compare. Computing it sums over all slots, which is too slow to
+        do after every entry.
+        """
         return self._keys.hashes.total()
 
     @property
@@ -419,8 +421,8 @@ class StateMachine:
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether every key that a damaged store hides is detected. It is false after a load, until
-        `extend_fingerprints` has caught up.
+        """Whether a read always detects that a damaged store is missing a key. It is false after a load, until
+        `extend_fingerprints` has covered all keys.
         """
         return self._keys.fingerprints.complete
 
@@ -439,7 +441,9 @@ class StateMachine:
 
     @property
     def checks_all_versions(self) -> bool:
-        """Whether every outdated record is detected. It is false after a load, until `extend_checksums` has caught up."""
+        """Whether a read always detects that the store has returned an outdated version of a record. It is false after
+        a load, until `extend_checksums` has covered all records.
+        """
         return self._records.checksums.complete
 
     def extend_checksums(self) -> None:

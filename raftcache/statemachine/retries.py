@@ -25,9 +25,9 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables.sessions import DIGEST_BYTES
 
 _ACCESS: Final = Struct(">???I")
-"""One key of an operation in its digest: whether it is read, written or a lock, and its length."""
+"""The fields that `digest_of_operation` hashes before each key: `(reads, writes, is_lock, key length)`."""
 _HASH_BYTES: Final = DIGEST_BYTES - 4
-"""The bytes of a digest that come before the number of the namespace."""
+"""The length of the hash in an operation's digest. The remaining 4 bytes hold the number of the namespace."""
 
 _STAMP_REUSED: Final = Failure(
     InvalidRequest.reason,
@@ -49,8 +49,8 @@ def is_compared(stamp: SessionStamp) -> bool:
 
 
 def digest_of_operation(operation: Operation) -> bytes:
-    """Returns a cryptographic hash of the type of `operation`, of its keys, and of how it uses each, followed by
-    its namespace.
+    """Returns a cryptographic hash of `operation`, followed by the number of its namespace. The hash covers the
+    operation's type, its keys, and how it uses each key.
 
     Operations with equal digests need the same rights, and have results of the same form.
     """
@@ -68,9 +68,11 @@ def digest_of_operation(operation: Operation) -> bytes:
 
 
 def retry_refusal(operation: Operation, digest: bytes) -> Failure | None:
-    """Returns why `operation` may not get the reply that is cached under its stamp, or None if it may. `digest` is the
-    first attempt's `digest_of_operation`. It is empty if the reply is only a revision; then every type of operation
-    that can have such a reply matches.
+    """Returns a `Failure` if the retry `operation` does not match its first attempt, or None if it may get the cached
+    reply.
+
+    `digest` is the first attempt's `digest_of_operation`, or empty if the cached reply is only a revision. An empty
+    digest matches every type of operation that can have such a reply.
     """
     if not digest:
         return None if isinstance(operation, (Put, Delete, CompareAndSwap, Touch)) else _STAMP_REUSED

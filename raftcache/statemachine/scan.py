@@ -18,7 +18,7 @@ from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 SKIPPED_KEYS_MAX = 2048
 """A page of a scan ends after skipping this many keys, which takes a few milliseconds.
 
-A million expired keys may await removal.
+Without this limit, one page might have to skip a million expired keys that await removal.
 """
 SKIPPED_BYTES_MAX = 8 << 20
 """A page of a scan ends after verifying this many bytes of records without returning their values, as for expired keys
@@ -27,7 +27,7 @@ or a keys-only scan.
 
 
 def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
-    """Returns one page, within the limits of `operation` and of this node.
+    """Returns one page of scan results, within the limits of `operation` and of this node.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """

@@ -26,7 +26,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 STEP_RECORDS: Final = 200
 STEP_BYTES: Final = 512 << 10
-"""The most bytes of records that one scrub step reads. This limit, like `STEP_RECORDS`, takes about 0.5 ms."""
+"""The most bytes of records that one scrub step reads. Reading them, or `STEP_RECORDS` records, takes about 0.5 ms."""
 
 
 class LiveStateCheck:
@@ -35,7 +35,9 @@ class LiveStateCheck:
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self.is_complete = False
-        """Whether the pass has reached the last record and checked the counts. Otherwise `done` means it gave up."""
+        """Whether the pass has reached the last record and checked the counts. A pass that is `done` but not complete
+        has given up.
+        """
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
         self._cursor = TABLE_DATA

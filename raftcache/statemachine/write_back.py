@@ -61,8 +61,8 @@ class WriteBack:
 
     @property
     def tombstone_run_max(self) -> int:
-        """The most keys deleted from one block of adjacent keys since the memtable was last frozen. It tells an emptied
-        range, whose tombstones slow scans down, from scattered deletions.
+        """The most keys deleted from one block of adjacent keys since the memtable was last frozen. A high value means
+        an emptied range, whose tombstones slow scans down. Scattered deletions keep it low.
         """
         return self._keys.fingerprints.tombstone_run_max
 

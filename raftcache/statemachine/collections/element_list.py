@@ -41,15 +41,15 @@ class ElementList:
         self._tree.insert_at(position, b"", element)
 
     def chunks(self, lo: int, hi: int, *, left: bool = True) -> Iterator[list[bytes]]:
-        """Yields the elements at the distances `[lo, hi)` from the left or the right end, nearest first, one page at a
-        time. The list must not change meanwhile.
+        """Yields the elements `[lo, hi)`, one page at a time. Counting and iteration start at the left end if `left`,
+        and otherwise at the right end. The list must not change meanwhile.
         """
         count = self._tree.count
         for _, elements in self._tree.chunks(lo if left else count - hi, hi if left else count - lo, reverse=not left):
             yield elements
 
     def remove_range(self, lo: int, hi: int, *, left: bool = True) -> None:
-        """Removes the elements at the distances `[lo, hi)` from the left or right end. It reads few of their pages."""
+        """Removes the elements `[lo, hi)`, counted from the left or the right end. It reads only a few of their pages."""
         first = lo if left else self._tree.count - hi
         if hi - lo == 1:
             self._tree.remove_at(first)

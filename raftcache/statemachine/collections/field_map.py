@@ -79,19 +79,19 @@ class FieldMap:
         return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
 
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
-        """Yields the fields at the positions `[lo, hi)` of the map's own order with their values, a page at a time, as
-        two lists. By default these are all. The map must not change meanwhile.
+        """Yields (fields, values) for the positions `[lo, hi)` in the map's own order, one page at a time. The default
+        range is the whole map. The map must not change meanwhile.
         """
         hashed = self._tree.only_leaf() is None
         for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values
 
     def scan(self, cursor: int, count: int, bytes_max: int) -> tuple[int, list[bytes], list[bytes]]:
-        """Returns the next cursor, and about `count` fields from `cursor` on with their values. It returns fewer once
-        they have `bytes_max` bytes.
+        """Returns (next cursor, fields, values) for about `count` fields from `cursor` on. It stops early once the
+        fields and values total `bytes_max` bytes.
 
-        A scan begins with the cursor 0, and has ended when it gets 0 back. It returns every field that the map has all
-        the time at least once. A map without pages is returned whole.
+        A scan begins with the cursor 0, and has ended when it gets 0 back. A field that exists throughout the scan is
+        returned at least once. A map without pages is returned whole.
         """
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:

@@ -61,7 +61,9 @@ class Pager:
         """
 
     def fork(self, source: PageSource) -> "Pager":
-        """Returns the pager for a fork of the collection. Its trees must copy every existing node to change it."""
+        """Returns the pager for a copy-on-write fork of the collection. The fork must copy an existing tree node before
+        changing it.
+        """
         return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
 
     def new_number(self) -> int:

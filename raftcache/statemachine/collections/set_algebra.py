@@ -72,10 +72,10 @@ def union(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
 def _filtered(
     first: FieldMap, others: list[FieldMap], memory: BlockMemory, wanted: int, *, common: bool
 ) -> Iterator[list[bytes]]:
-    """Yields the members of `first` that all `others` have if `common` is set, and otherwise those that none has.
+    """Yields the intersection of `first` and `others` if `common` is set, and otherwise `first` minus `others`.
 
-    It compares them in batches. Unless `wanted` is 0, the first batch has about `wanted` members, and each further one
-    four times as many.
+    It reads `first` in blocks. Unless `wanted` is 0, the first block has about `wanted` members, and each further block
+    four times as many as the last.
     """
     bytes_max = memory.block_bytes_max()
     block: dict[bytes, None] = {}
@@ -100,7 +100,9 @@ def _filtered(
 
 
 def _move_common(block: dict[bytes, None], other: FieldMap, found: dict[bytes, None]) -> Iterator[list[bytes]]:
-    """Moves the members of `block` that `other` has to `found`, and yields an empty list after about every page."""
+    """Moves each member that is also in the set `other` from `block` to `found`. It yields an empty list after about
+    every page, so that the caller can pause.
+    """
     if len(block) * LOOKUP_COST_MEMBERS < other.length():
         for at, member in enumerate(list(block)):
             if other.get(member) is not None:
@@ -129,7 +131,7 @@ def _drained(block: dict[bytes, None], memory: BlockMemory) -> Iterator[list[byt
 
 
 def _add(block: dict[bytes, None], members: list[bytes]) -> int:
-    """Adds the distinct `members` to `block`, and returns the memory of those that were not in it yet."""
+    """Adds the distinct `members` to `block`, and returns the bytes of memory by which `block` has grown."""
     size = 0
     for member in members:
         if member not in block:
@@ -139,7 +141,7 @@ def _add(block: dict[bytes, None], members: list[bytes]) -> int:
 
 
 def _take(block: dict[bytes, None], members: list[bytes]) -> list[bytes]:
-    """Removes those of the distinct `members` from `block` that it has, and returns them."""
+    """Removes `members`, which must be distinct, from `block`. Returns the members that were in it."""
     taken = [member for member in members if member in block]
     for member in taken:
         del block[member]

@@ -70,15 +70,15 @@ class SortedSet:
         return None if encoded is None else self._order.rank(encoded + member)
 
     def count_below_score(self, score: float, *, or_equal: bool) -> int:
-        """Returns the number of members whose scores are less than `score`, or with `or_equal` not greater."""
+        """Returns the number of members with a score below `score`. With `or_equal`, equal scores count too."""
         encoded = encode_score(score)
         if or_equal:
             encoded = (int.from_bytes(encoded, "big") + 1).to_bytes(_SCORE_BYTES, "big")
         return self._order.rank(encoded)
 
     def count_below_member(self, bound: bytes) -> int:
-        """Returns the number of members that are less than `bound`, byte by byte. It requires that the order of the
-        members agrees with that of their scores, as it does if all scores are equal. Otherwise it returns any rank.
+        """Returns the number of members that are less than `bound` in byte order. The members must sort the same way by
+        bytes as by score, as they do if all scores are equal. Otherwise the result is an arbitrary rank.
         """
         order = self._order
         if not order.count:

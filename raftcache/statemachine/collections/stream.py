@@ -21,7 +21,7 @@ ZERO_ID: Final = bytes(16)
 MAX_ID: Final = b"\xff" * 16
 
 StreamEntry = tuple[bytes, list[bytes]]
-"""The id of one entry of a stream, and its fields and values in turn."""
+"""One entry of a stream: `(id, [field, value, field, value, ...])`."""
 
 
 class EntryStream:

@@ -90,7 +90,7 @@ class CountedTree:
         self.count = count
         """The number of items."""
         self._last_read: Leaf | None = None
-        """The leaf of ordinary size that was read last. Commands often look at an item before they change it."""
+        """A cache of the last leaf of ordinary size that was read. Commands often read an item and then change it."""
 
     def fork(self, pager: Pager) -> "CountedTree":
         """Returns a tree with the same items that can be changed through `pager` without changing this one."""
@@ -162,7 +162,9 @@ class CountedTree:
             self._rebalance_top(0)
 
     def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
-        """Removes the `first` or else the last `count` items, and yields between the steps of a long removal."""
+        """Removes `count` items from the beginning if `first` is set, or else from the end. It yields between the steps
+        of a long removal.
+        """
         step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
         while count:
             part = min(step, count)
@@ -321,8 +323,8 @@ class CountedTree:
         return key, value
 
     def _own_path(self, position: _ItemPosition, added: int) -> tuple[list[Branch], Leaf]:
-        """Makes the nodes from the top down to `position` owned, adds `added` to their item counts, and
-        returns them.
+        """Makes each node on the path to `position` owned, and adds `added` to the item counts along the path. Returns
+        the path's branches, from the top down, and its leaf.
         """
         node = self._top = self._owned(self._top)
         branches: list[Branch] = []
@@ -536,7 +538,7 @@ class CountedTree:
 
 
 def empty_tree(pager: Pager) -> CountedTree:
-    """Returns a tree without items, whose pages `pager` will number."""
+    """Returns an empty tree that gets its page numbers from `pager`."""
     return CountedTree(pager, Leaf([], [], 0, pager.owner), 0)
 
 
@@ -547,10 +549,10 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
 
 
 def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
-    """Returns whether the stored page of a split node goes to its `right` half, because fewer bytes change then.
+    """Returns whether the `right` half of a split node should keep the node's stored page, so that fewer bytes change.
 
-    A large item always keeps its page. Otherwise inserting an item beside it would write both, which may exceed the
-    size of a commit.
+    A large item always keeps its page. Otherwise inserting an item beside it would write both items, which may exceed
+    the size limit of a commit.
     """
     if isinstance(left, Leaf) and len(left.stored) > 2 * page_bytes:
         stored: list[bytes] = decode_fields(left.stored)

@@ -29,20 +29,20 @@ BUCKET_CHECKSUMS: Final = 24
 """The mean number of checksums in a bucket. A bucket has 50 bytes of overhead, and each lookup searches one."""
 EXTEND_RECORDS: Final = 256
 EXTEND_BYTES: Final = 256 << 10
-"""The bytes of records at which one `extend` stops. This limit, like `EXTEND_RECORDS`, takes under 1 ms."""
+"""One call of `extend` stops after this many bytes of records, or after `EXTEND_RECORDS`. Either takes under 1 ms."""
 
 _DATA_END: Final = table_end(TABLE_DATA)
 _DATA: Final[int] = TABLE_DATA[0]
 
 
 class RecordChecksums:
-    """The checksums of the current stored records of a shard's keys, which expose outdated records after a lost disk
-    write. It ignores the records of other tables.
+    """Holds the checksum of the current stored record of each key of a shard. After a lost disk write, the store
+    returns an outdated record, which is detected because its checksum is missing here. Other tables are ignored.
 
     A record is *listed* once its checksum is here. After a state is loaded, `extend` lists its records in steps.
 
     The checksums form a multiset in a linear hash table, which grows by one bucket at a time. Python's salted `hash`
-    chooses the bucket, so that no client can fill a single one. No result depends on that choice.
+    chooses the bucket, so that no client can overfill one bucket. No result depends on that choice.
     """
 
     def __init__(self, *, count: int = 0, state_hash: int = 0, revision: int = 0) -> None:
@@ -122,7 +122,7 @@ class RecordChecksums:
         return self._unlisted_count > 0 and key >= self._cursor and verify_record(key, record) <= self._loaded_revision
 
     def _count_unlisted(self, record: bytes, change: int) -> None:
-        """Adds a record to those that await their listing if `change` is 1, and takes it out if it is -1."""
+        """Adds `record` to the count and the checksum sum of the unlisted records, or subtracts it if `change` is -1."""
         self._unlisted_count += change
         self._unlisted_hash += change * hash_of(record)
 
@@ -145,7 +145,7 @@ class RecordChecksums:
         return number if number < len(self._buckets) else number & (self._mask >> 1)
 
     def _add_bucket(self) -> None:
-        """Appends a bucket, and moves its checksums out of the bucket that has held them so far."""
+        """Grows the hash table by splitting one bucket in two."""
         buckets = self._buckets
         if len(buckets) > self._mask:
             self._mask = 2 * self._mask + 1

@@ -25,15 +25,19 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues that sort by age the keys which predate the policy. Ages within one queue differ by a fifth."""
+"""The number of age queues. Keys that existed before the policy was created are sorted into them by age. The ages
+within one queue differ by up to a fifth.
+"""
 FROM_PEER: Final = AGES
-"""The number of LRU's queue for the keys that are copied from another replica's eviction order."""
+"""The index of LRU's queue for the keys that are copied from another replica's eviction order."""
 CHOSEN: Final = AGES + 1
-"""The number of S3-FIFO's queue for the keys that it has chosen as victims, and that are not evicted yet."""
+"""The index of S3-FIFO's queue for the keys that are chosen as victims but not evicted yet."""
 SMALL: Final = AGES + 2
-"""The number of S3-FIFO's queue for new keys."""
+"""The index of S3-FIFO's queue for new keys."""
 MAIN: Final = AGES + 3
-"""The number of the main queue. In LRU it holds the keys seen in use, and in S3-FIFO those that were used again."""
+"""The index of the main queue. In LRU it holds the keys that were used since the policy was created, and in S3-FIFO the
+keys that were used again.
+"""
 
 SMALL_PERCENT: Final = 10
 """The size of S3-FIFO's small queue as a percentage of all keys, as in the paper."""
@@ -61,7 +65,9 @@ class EvictionPolicy:
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
-        """The number of backfilled keys. Until the policy is complete, the leader subtracts the victims it chooses."""
+        """The number of backfilled keys, which is a budget for evictions until the backfill is complete: the leader
+        subtracts `LEARNED_PER_VICTIM` for each victim, unless the eviction is urgent.
+        """
 
     def on_write(self, key: bytes) -> None:
         """Records a use of `key`, and starts to track the key if it is new."""
@@ -111,11 +117,12 @@ class EvictionPolicy:
 class S3FifoPolicy(EvictionPolicy):
     """The S3-FIFO eviction policy (Yang et al., "FIFO Queues are All You Need for Cache Eviction", SOSP 2023).
 
-    New keys pass through a small queue, and most are evicted at its end. Those that were used meanwhile, or that come
-    back soon after their eviction, go to the main queue. There each use earns a key one more pass through the queue.
-    A use only raises a counter, and moves nothing.
+    New keys pass through a small queue, and most are evicted at its end. Keys that were used meanwhile, or that come
+    back soon after their eviction, go to the main queue. There each use earns a key one more pass through the queue. A
+    use only raises a counter, and moves nothing.
 
-    One use lets a key stay, where the paper's pseudocode asks for two. On public traces that hits as often or more.
+    One use promotes a key to the main queue, whereas the paper's pseudocode requires two. On public traces, the hit
+    rate is the same or higher.
     """
 
     def __init__(self) -> None:
@@ -167,11 +174,11 @@ class S3FifoPolicy(EvictionPolicy):
         return queues.first(most, end=SMALL)
 
     def _choose_victim(self) -> None:
-        """Moves the oldest unused key of the small or the main queue to `CHOSEN`, and the used keys before it to the
-        end of the main queue. The two queues must not both be empty.
+        """Moves the oldest unused key of the small or the main queue to `CHOSEN`. Used keys that it skips go to the end
+        of the main queue. The two queues must not both be empty.
 
-        Once the budget of moves is spent, the oldest key is chosen even if it was used, from the small queue if
-        possible.
+        Each skip spends one of `_moves_left`. When none are left, the oldest key is chosen even if it was used, from
+        the small queue if possible.
         """
         queues, lengths = self.queues, self.queues.lengths
         small_max = max(1, (lengths[SMALL] + lengths[MAIN]) * SMALL_PERCENT // 100)

@@ -13,7 +13,8 @@ from raftcache.statemachine.model.records import Records
 
 EXTEND_RECORDS: Final = 512
 EXTEND_BYTES: Final = 2 << 20
-"""The most bytes of records that one `extend` reads. This limit, like `EXTEND_RECORDS`, takes about 1 ms."""
+"""The most bytes of records that one `extend` reads. Reading this much, or `EXTEND_RECORDS` records, takes about 1 ms.
+"""
 
 
 class ExpiryIndex:
@@ -28,7 +29,9 @@ class ExpiryIndex:
         self.leased: dict[tuple[int, bytes], int] = {}
         """The expiry, in shard time, of each `(namespace, key)` that has both a TTL and a lease."""
         self.added = 0
-        """How many keys without a TTL have got one since the state was loaded. Removal must keep up with this rate."""
+        """The number of keys that have gained a TTL since the state was loaded. The removal of expired keys must keep
+        up with this counter.
+        """
 
     def of(self, namespace: int) -> ScoredKeySet:
         """Returns the keys with a TTL in `namespace`, scored by expiry. The set is created if it is missing."""

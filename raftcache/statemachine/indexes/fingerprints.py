@@ -45,8 +45,8 @@ _digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
-    """A 16-bit hash (*fingerprint*) of every stored key, to detect keys that a damaged store hides. A *block* holds the
-    fingerprints of one range of keys.
+    """A 16-bit hash (*fingerprint*) of every stored key, to detect keys that a damaged store *hides*: they were stored,
+    but lookups or scans miss them. A *block* holds the fingerprints of one range of keys.
 
     Keys here are record keys, with their table and namespace prefix.
     """
@@ -66,8 +66,8 @@ class Fingerprints:
         All keys without a fingerprint yet count as one block.
         """
         self.tombstone_run_max = 0
-        """The most keys removed from one block since `forget_removals`. It tells an emptied range from scattered
-        removals.
+        """The most keys removed from one block since `forget_removals`. A high count means that a range was emptied;
+        scattered removals keep it low.
         """
 
     def __len__(self) -> int:
@@ -166,7 +166,8 @@ class Fingerprints:
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
         """Returns a nearly uniformly chosen stored key in `[lo, hi)`, or `lo` if it finds none.
 
-        It chooses only among the keys that this set covers so far, by the large random number `draw`.
+        `draw` is a large random number that decides the choice. Only keys that already have a fingerprint can be
+        chosen.
 
         Raises: `Corruption`.
         """
@@ -220,5 +221,5 @@ def _compare(keys: list[bytes], prints: str) -> None:
 
 
 def _hidden_keys_error(how: str) -> Corruption:
-    """Returns the error for a store that hides keys. `how` describes the symptom."""
+    """Returns the error for a damaged store whose lookups or scans miss stored keys. `how` describes the symptom."""
     return Corruption(f"the live state hides keys: {how}")

@@ -10,7 +10,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 BUCKET_KEYS_MAX: Final = 64
-"""The most fingerprints in one bucket. Longer buckets would mistake more keys, and shorter ones waste memory."""
+"""The most fingerprints in one bucket. Longer buckets give more false positives, and shorter ones waste memory."""
 
 _digest: Final = xxh3_64_intdigest
 _HASH_MASK: Final = (1 << 60) - 1

@@ -52,9 +52,9 @@ class KeyQueues:
         self._buckets = array("I", [NO_HANDLE])
         """The first handle in each bucket of the hash table."""
         self._bucket_mask = 1
-        """The bits of a hash that choose its bucket. The highest is dropped if that bucket does not exist yet."""
+        """The bits of a hash that choose its bucket. If that bucket does not exist yet, the top bit is ignored."""
         self._next = array("I", [NO_HANDLE] * queues)
-        """For each handle the next one in its bucket, or for a free handle the next free one."""
+        """Links each used handle to the next handle in its bucket, and each free handle to the next free handle."""
         self._free = NO_HANDLE
         """The first of the handles that were discarded and can be used again."""
 

@@ -31,14 +31,14 @@ RUN_KEYS: Final = 1024
 RUN_KEYS_MAX: Final = 16 * RUN_KEYS
 """The longest sorted run that merging may produce. Such a merge takes less than 1 ms."""
 FEW_PER_LEAF: Final = 4
-"""Where at most this many records fit into a leaf page of the store, `write_back` takes care to fill the pages."""
+"""If at most this many records fit into a leaf page of the store, `write_back` reorders its puts to fill the pages."""
 
 
 class SortedKeyRuns:
     """A set of keys that supports cheap inserts in any order, and range queries.
 
-    The keys are kept in sorted runs of growing length, as in an LSM tree. An insert costs a tenth of one into a sorted
-    list, and a query searches each run.
+    The keys are kept in sorted runs of growing length, as in an LSM tree. Inserts are ten times as fast as in one
+    sorted list, but a query must search each run.
     """
 
     def __init__(self) -> None:
@@ -161,7 +161,7 @@ class Memtable:
 
     def set(self, key: bytes, record: bytes | None, replaced: bytes | None = None) -> None:
         """Writes `record`, or a tombstone if it is None, to the active table. For a key of the data table, `replaced`
-        must be the record that a read returns until now.
+        must be the key's current record, as `get` returns it.
         """
         old = self.active.get(key)
         if old is not None:
@@ -223,7 +223,9 @@ class Memtable:
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """Yields the buffered keys in `[lo, hi)`, with tombstones. Its first batch is small, as most scans end early."""
+        """Yields the buffered keys in `[lo, hi)`, including those of tombstones. It fetches them in batches that start
+        small, because most scans end early.
+        """
         most = 32
         while keys := self._first_recent(lo, hi, most):
             yield from keys

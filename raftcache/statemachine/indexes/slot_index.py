@@ -18,9 +18,9 @@ from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.slots import slot_of
 
 HASH_BITS: Final = 39
-"""The bits of the key's hash in a scan cursor.
+"""The number of bits of the key's hash in a scan cursor.
 
-With the slot's 14 bits they make 53, because some clients keep a cursor in a double.
+With the slot's 14 bits, a cursor has 53. Some clients keep the cursor in a double, which holds no more exactly.
 """
 EXTEND_KEYS: Final = 1024
 """How many keys one `SlotIndex.extend` adds, which takes a few milliseconds."""

@@ -15,7 +15,7 @@ from typing import Final
 from raftcache.statemachine.model.layout import TABLE_DATA, table_end
 
 RECORD_COST_BYTES: Final = 1 << 10
-"""The fixed cost of copying one record, as the number of bytes that take equally long."""
+"""The fixed overhead of copying one record. It takes as long as copying this many bytes."""
 _END: Final = table_end(TABLE_DATA)
 
 

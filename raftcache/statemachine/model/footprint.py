@@ -26,9 +26,11 @@ NODE_BYTES: Final = 10 + DATA_PREFIX_BYTES
 RECORD_BYTES: Final = RECORD_BYTES_MIN + 8
 """The bytes that a record adds to its value: the mean of a record with a TTL and one without."""
 SMALL_NODE_BYTES: Final = 255
-"""The size of a key and record of which sixteen fill a leaf page."""
+"""The combined size of a key and its record at which sixteen such pairs fill a leaf page."""
 INLINE_BYTES_MAX: Final = 2040
-"""The largest key and record that LMDB keeps in a leaf page. A larger record gets whole pages of its own."""
+"""The largest combined size of a key and its record that LMDB keeps in a leaf page. A larger record gets whole pages of
+its own.
+"""
 
 
 def footprint(key_bytes: int, value_bytes: int) -> int:
@@ -61,7 +63,7 @@ def collection_footprint(key_bytes: int, root: bytes) -> int:
 def node_footprint(node_bytes: int) -> int:
     """Returns the bytes that one encoded node of a collection's tree counts for in a quota.
 
-    Two nodes never count for less than the node into which they merge. So removing elements never needs quota.
+    Merging two nodes never raises their total, so removing elements never needs more quota.
     """
     return 120 + node_bytes + min(node_bytes, PAGE_BYTES) // 2
 

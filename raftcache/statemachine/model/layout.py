@@ -69,7 +69,7 @@ KEY_LENGTH_BYTES: Final = 4
 HASH_BYTES: Final = 8
 RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
 LARGE_RECORD_BYTES: Final = 16 << 10
-"""From this size on, hashing a record in place is faster than copying it behind its key first."""
+"""From this record size on, hashing the key and body in place is faster than concatenating them first."""
 
 
 def table_end(table: bytes) -> bytes:
@@ -221,7 +221,7 @@ def verify_record(record_key: bytes, record: bytes) -> int:
 
 
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
-    """Returns the flags for a record with this lifetime, and the bytes that follow its head."""
+    """Returns `(record flags, encoded lifetime)`. In a record, the encoded lifetime follows the head."""
     if lifetime.sliding_ms:
         flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)

@@ -43,8 +43,8 @@ FENCE_TOKEN_BYTES: Final = 8
 """The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
 
 _NAME_HASH_BYTES: Final = 20
-"""The length of the hash of a lock's name in a record's key. The hash is cryptographic, or a user could choose a name
-that shares its records with somebody else's lock.
+"""The length of a lock name's hash in a record's key. The hash must be cryptographic, so that no user can choose a name
+that collides with somebody else's lock.
 """
 _SEPARATOR: Final = b"\xff\0"
 _ESCAPED: Final = b"\xff\1"
@@ -72,7 +72,7 @@ def token_of(lease: int) -> int:
 
 
 def check_lease(lease: int, namespace: int, key: bytes) -> None:
-    """Checks that `key` lies in the slot of `lease`, unless that is 0. Raises: `InvalidRequest`, `CrossSlot`."""
+    """Checks that `key` lies in the slot of `lease`. A `lease` of 0 passes. Raises: `InvalidRequest`, `CrossSlot`."""
     if lease and slot_of_lease(lease) != (slot := slot_in(namespace, key)):
         raise CrossSlot(
             f"{describe_key(key)} lies in slot {slot}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "

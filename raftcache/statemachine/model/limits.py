@@ -46,7 +46,9 @@ The leader proposes the rest again.
 
 INTEGER_MIN = -(1 << 63)
 INTEGER_MAX = (1 << 63) - 1
-"""The largest signed 64-bit number. It bounds counters at keys, deltas, and all unsigned numbers of the formats."""
+"""The largest signed 64-bit number. It bounds counter values, their deltas, and all unsigned numbers in the data
+formats.
+"""
 
 SHOWN_BYTES = 64
 """How many bytes of a key an error message shows."""

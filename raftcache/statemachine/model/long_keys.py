@@ -28,13 +28,17 @@ _DIGEST_CHARACTERS: Final = 40
 FOLDED_KEY_BYTES: Final = PLAIN_KEY_BYTES_MAX + _DIGEST_CHARACTERS + 2
 """The length of the shortened form under which a key longer than `PLAIN_KEY_BYTES_MAX` is stored."""
 _FOLDS_CACHED: Final = 64
-"""How many long keys are cached with their stored keys. It is as many keys of the maximum length as fit into a
-transaction of 4 MiB. A write needs its stored key several times, and computing that takes about 6 ms for each MiB.
+"""The size of the LRU cache that maps long keys to their stored keys.
+
+This many keys of the maximum length fit into a transaction of 4 MiB. A write needs its stored key several times, and
+computing it takes about 6 ms for each MiB.
 """
 
 
 def stored_key(key: bytes) -> bytes:
-    """Returns the form under which `key` is stored: itself, or its beginning and a hash if it is long. The slot stays."""
+    """Returns the form under which `key` is stored, which has the same slot. A short key is unchanged, and a long key
+    is shortened to a prefix and a hash.
+    """
     return key if len(key) <= PLAIN_KEY_BYTES_MAX else _fold(key)
 
 
@@ -46,9 +50,11 @@ def scan_order(key: bytes) -> bytes:
 
 
 def stored_range(lo: bytes, hi: bytes | None) -> tuple[bytes, bytes | None]:
-    """Returns the smallest range of stored keys that covers the whole keys in `[lo, hi)`. None means no upper bound.
+    """Converts the range `[lo, hi)` of clients' keys to the smallest range of stored keys that covers it. None means no
+    upper bound.
 
-    If a bound is longer than `PLAIN_KEY_BYTES_MAX`, the range also holds the other keys that begin like that bound.
+    If a bound is longer than `PLAIN_KEY_BYTES_MAX`, the result also covers all other keys that share that many leading
+    bytes with the bound.
     """
     if hi is not None and len(hi) > PLAIN_KEY_BYTES_MAX:
         hi = hi[:PLAIN_KEY_BYTES_MAX] + b"\xff"

@@ -24,8 +24,8 @@ class LeaseScope(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class Requester:
-    """The user who has sent an operation, and whose leases that user may use. The user owns the lease or session that
-    the operation creates.
+    """The user who has sent an operation, and who owns any lease or session that it creates. `scope` says whose leases
+    the user may use.
     """
 
     user: UserId

@@ -12,7 +12,9 @@ from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 REVISIONS_PER_MS: Final = 250
-"""How fast the first revision of a restore grows with the wall clock. Revisions then last until the 2090s."""
+"""How much a restored cluster's first revision grows with each millisecond of wall-clock time. At this rate, revisions
+run out in the 2090s.
+"""
 COUNTED_FROM_MS: Final = 1_767_225_600_000
 """The wall-clock time from which restore revisions are counted: 2026-01-01, before the first release."""
 RESTORED_MIN: Final = 1 << 44
@@ -39,10 +41,10 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
 def session_number_min(revision: int) -> int:
     """Returns the lowest session number that a shard may give out at this revision.
 
-    It has at most 47 bits, and is 0 in a cluster that was never restored.
+    The result is a quarter of the revision, or 0 in a cluster that was never restored. It has at most 47 bits.
 
-    A restored shard must not reuse the numbers of the old cluster's sessions. Its revisions begin at a number that
-    grows by 250 for each millisecond of the time of day, and this is a quarter of the revision. So it is above all old
-    numbers unless the old shard opened more than 62 sessions per millisecond.
+    A restored shard must not reuse the old cluster's session numbers. Its first revision grows by 250 for each
+    millisecond of wall-clock time, so the result grows by 62. The result thus exceeds all old numbers, unless the old
+    shard opened more than 62 sessions per millisecond.
     """
     return revision >> 2 if revision >= RESTORED_MIN else 0

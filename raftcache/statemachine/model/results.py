@@ -191,7 +191,7 @@ class ListKeysResult:
 
 @dataclass(slots=True)
 class PickKeyResult:
-    """A random key of a range. It may have expired, so the caller only passes `stored_key` as `Scan.start`."""
+    """A random key of a range. The key may have expired, so the caller uses `stored_key` only as the start of a `Scan`."""
 
     revision: Revision
     stored_key: bytes
@@ -231,7 +231,9 @@ class DeleteKeysResult:
 
 @dataclass(slots=True)
 class TransactionResult:
-    """The result of a transaction. It has `succeeded` if its conditions held; `results` are of the branch that ran."""
+    """The result of a transaction. `succeeded` says whether its conditions held. `results` come from the branch that
+    ran.
+    """
 
     revision: Revision
     succeeded: bool
@@ -250,7 +252,7 @@ class CommitResult:
 
 @dataclass(slots=True)
 class CheckUnchangedResult:
-    """The result of comparing version tags, which has `succeeded` if no key has changed."""
+    """The result of comparing version tags. `succeeded` is true if no key has changed."""
 
     revision: Revision
     succeeded: bool
@@ -370,7 +372,7 @@ def is_plain(result: Result) -> TypeGuard[WriteResult]:
 
 
 def entry_bytes(entry: KeyEntry) -> int:
-    """Returns the bytes of the value of `entry`, plus those of its key if that is too long to be stored as it is."""
+    """Returns the length of the entry's value, plus the length of its key if the key exceeds `PLAIN_KEY_BYTES_MAX`."""
     return len(entry.value) + (len(entry.key) if len(entry.key) > PLAIN_KEY_BYTES_MAX else 0)
 
 

@@ -29,8 +29,8 @@ PINNED: Final = 1 << 31
 """The bit of a namespace's number which says that the namespace is pinned."""
 
 _PINNED_STRIDE: Final = 10125
-"""The distance between the slots of pinned namespaces with consecutive numbers. It is odd, so all slots are reached,
-and near `SLOT_COUNT` divided by the golden ratio, so that a few numbers in a row reach every shard.
+"""The distance between the slots of pinned namespaces with consecutive numbers. It is odd, so every slot can be
+reached. It is near `SLOT_COUNT` divided by the golden ratio, so even a few namespaces spread evenly over the shards.
 """
 
 _OPENING_BRACE: Final = 0x7B

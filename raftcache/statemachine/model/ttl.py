@@ -19,7 +19,7 @@ TIME_OF_DAY_MS_MIN: Final = 10**12
 TIME_OF_DAY_MS_MAX: Final = 10**13
 """The latest absolute expiry, in the year 2286; the earliest is in 2001.
 
-Values outside are seconds or microseconds by mistake.
+A value outside this range was mistakenly given in seconds or microseconds.
 """
 RENEW_BELOW_PERCENT: Final = 90
 """A read renews a sliding TTL only if less than this share of it is left.

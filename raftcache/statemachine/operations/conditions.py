@@ -19,7 +19,8 @@ from raftcache.statemachine.operations.operation import KeyAccess, KeyOperation,
 from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
-"""The bytes that a condition counts for beyond its key and value. They cover its encoded kind, lengths and number."""
+"""The bytes charged for a condition in addition to its key and value. They cover its encoded kind, lengths and number.
+"""
 
 
 class ConditionKind(IntEnum):
@@ -32,10 +33,9 @@ class ConditionKind(IntEnum):
     CREATE_REVISION = 5
     VALUE = 6
     GUARD = 7
-    """A fencing check: the key's slot has seen no token above `number` for the lock named `value` in the key's
-    namespace.
-
-    It must be the first condition, and its failure refuses the whole command.
+    """A fencing check. `value` names a lock in the key's namespace, and `number` is a fencing token. The check holds if
+    the key's slot has seen no higher token for that lock. It must be the first condition. If it fails, the whole
+    command is refused.
     """
 
 
@@ -116,9 +116,9 @@ def all_hold(conditions: Conditions, state: WriteSet) -> bool:
 
 
 def guard_accesses(conditions: Conditions, namespace: int) -> list[KeyAccess]:
-    """Returns one write access to a lock for each check of a fencing token among `conditions`.
+    """Returns a write access to the lock of each fencing check in `conditions`.
 
-    Presenting a token counts as writing the lock, because a high token makes the slot refuse the lock's holder.
+    Presenting a fencing token counts as writing the lock, because a high token makes the slot refuse the lock's holder.
     """
     return [lock_access(each.value, namespace, writes=True) for each in conditions if each.kind is ConditionKind.GUARD]
 
@@ -144,7 +144,7 @@ class ConditionalWrite(KeyOperation):
         return self.return_previous or bool(self.conditions)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the access to the write's own key, and then that to the lock of its fencing token, if any."""
+        """Returns the keys that the write accesses: its own key first, and then the lock of its fencing token, if any."""
         own = KeyOperation.accesses(self)
         return [*own, *guard_accesses(self.conditions, self.namespace)] if self.conditions else own
 

@@ -141,7 +141,7 @@ class RevokeLease(_LeaseIdOperation):
     requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
-        """The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next."""
+        """Schedules the removal of the lease and its keys as `table.pending_work`, which the state machine runs next."""
         lived = leases.find(table, self.lease, self.requester) is not None
         if lived:
             table.next_revision()
@@ -230,9 +230,9 @@ class ObserveLock(LeaseOperation):
 
     Result: a `LockResult`.
 
-    The node that receives the request delays it for up to `wait_ms`: while `lease` is queued, or, without a lease,
-    while the holder has the fencing token `known_token`. Those two fields are not encoded, so the leader responds at
-    once.
+    The node that receives the request delays it for up to `wait_ms`. With a `lease`, the request waits while that lease
+    is queued. Without one, it waits while the holder has the fencing token `known_token`. `wait_ms` and `known_token`
+    are not encoded, so the leader responds at once.
     """
 
     name: bytes

@@ -44,7 +44,7 @@ class KeyAccess:
 
 
 def lock_access(name: bytes, namespace: int, *, writes: bool) -> KeyAccess:
-    """Returns the access for using the lock `name`. It always needs the right to read the key of that name."""
+    """Returns the `KeyAccess` for using the lock `name`. Every use needs the right to read the key of that name."""
     return KeyAccess(name, name + b"\0", True, writes, namespace, True)
 
 
@@ -150,7 +150,7 @@ class KeyOperation(Operation):
 
     def check_key(self, limits: LimitsSection, *, internal: bool) -> Slot:
         """Validates the operation's key and namespace, and returns the key's slot, or `SHARD_WIDE` in the system
-        namespace. The limit on keys holds only for an operation that may create its key.
+        namespace. The configured limit on key length applies only if the operation may create the key.
 
         Raises: `InvalidRequest`.
         """

@@ -63,10 +63,10 @@ class OptimisticCommit(Operation):
 
     `seen` pairs each key with its `version_tag_of` at the time of the read.
 
-    `replies` pairs the session stamp of each transaction in the commit with its reply. Unless the sessions accept all
-    stamps as new, nothing is applied. A commit with one stamp then gets its session's result, which for a retry is the
-    cached one. A commit with several gets a `Failure`, and the sessions cache none of its failures: its transactions
-    must be committed one by one.
+    `replies` holds the `(session stamp, reply)` of each transaction in the commit. If a session does not accept its
+    stamp as new, nothing is applied. A commit of one transaction then gets its result from the session; a retry gets
+    the cached result. A commit of several transactions gets a `Failure`, and they must be committed one by one.
+    Sessions never cache the failure of such a commit.
 
     Result: a `CommitResult`.
     """
@@ -122,8 +122,8 @@ class OptimisticCommit(Operation):
         return size
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the expected bytes of values in the result. Only a commit of one transaction can have any: the reply
-        of an earlier attempt, which is taken to be as large as the reply of this one.
+        """Returns the expected bytes of values in the result, which is 0 unless the commit has exactly one transaction.
+        Such a commit may return the cached reply of an earlier attempt, assumed to be as large as this attempt's reply.
         """
         return len(self.replies[0][1]) if len(self.replies) == 1 else 0
 
@@ -198,12 +198,12 @@ class CheckUnchanged(Operation):
 
 
 def _reads_of(seen: list[tuple[bytes, bytes]], namespace: int) -> list[KeyAccess]:
-    """Returns one read key range in `namespace` for each pair of a key and its version tag."""
+    """Returns a read access to each key in `seen`, which holds `(key, version tag)` pairs."""
     return [KeyAccess(key, key + b"\0", reads=True, writes=False, namespace=namespace) for key, _ in seen]
 
 
 def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:
-    """Returns the approximate memory in bytes of pairs of a key and its version tag."""
+    """Returns the approximate bytes of memory that the `(key, version tag)` pairs in `seen` take."""
     size = 0
     for key, _ in seen:
         size += CONDITION_OVERHEAD_BYTES + len(key)

@@ -29,8 +29,8 @@ from raftcache.statemachine.model.results import KeyEntry
 DATA_BYTES_MAX: Final = 72 << 20
 """The size in bytes beyond which a `ChangeList` stops keeping the replaced records.
 
-A step of apply ends with the command that exceeds its work limit, and a command touches at most 32 MiB of values. So
-only the end of a lease, whose keys may hold 256 MiB, can reach this size.
+Only the end of a lease, whose keys may hold 256 MiB, can reach this size. Any other command touches at most 32 MiB of
+values, and a step of applying the log ends as soon as a command exceeds the step's work limit.
 """
 
 
@@ -45,7 +45,7 @@ class ChangeKind(IntEnum):
     TTL_CHANGED = 5
     """A sliding TTL or a lease was renewed. This takes no new revision, so the change carries the shard's latest one."""
     TOUCHED = 6
-    """A client set or removed the key's TTL. This takes a revision of the shard, and leaves those of the key alone."""
+    """A client set or removed the key's TTL. The shard's revision advances, but the key's own revisions do not."""
 
 
 @dataclass(slots=True)

@@ -98,9 +98,9 @@ NO_PAUSE: Final = 1 << 60
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
-"""The record hash function.
+"""The hash function for records.
 
-It and the next functions are bound once, because this file takes most of a node's CPU time.
+This function and those below are bound to constants for speed, because this file takes most of a node's CPU time.
 """
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
@@ -164,8 +164,8 @@ class KeyTable:
         self.owned = _ALL_SLOTS
         """One byte for each slot, which is 1 if the shard owns that slot."""
         self.is_filling = False
-        """Whether a split is still copying records into this shard. Every record is copied separately, so writing one
-        must then change no other. Subscribers are told nothing.
+        """Whether a split is still copying records into this shard. Meanwhile, writing a record must not change any
+        other record, because the split copies each one separately. Subscribers are not notified.
         """
         self.changes: ChangeList | None = None
         """The changes made by the current step of apply, or None if there are no subscribers."""
@@ -263,8 +263,8 @@ class KeyTable:
         return entry is not None and self.if_alive(entry) is None
 
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
-        """Returns the leading stored `keys`, without duplicates, up to and including the one at which their records
-        reach `MAINTENANCE_RECORD_BYTES_MAX` bytes.
+        """Returns a prefix of the list of stored `keys`, without duplicates. It ends with the key that brings the total
+        size of the records to `MAINTENANCE_RECORD_BYTES_MAX` or more.
 
         That bounds the work of one command that expires, renews or purges keys.
         """
@@ -461,9 +461,10 @@ class KeyTable:
         return len(keys)
 
     def _remove_if_expired(self, key: bytes, namespace: int, record: bytes) -> bool:
-        """Removes a key that is about to be overwritten if it is expired, and returns whether it was.
+        """Removes `key` if it has expired, and returns whether it did so. It is called before a key is overwritten.
 
-        The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `pending_work`.
+        All keys of a lease must vanish at one revision. So if the key's lease has expired, `pending_work` is set to end
+        the whole lease.
         """
         lease = lease_of(record)
         if lease and not self.is_lease_alive(lease):

@@ -54,8 +54,9 @@ SEARCHED_LOCKS_MAX: Final = 10_000
 
 
 def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms, int] | None:
-    """Returns the parameters of a live lease and its remaining time in milliseconds, or None if the lease is gone,
-    `requester` may not use it, or it claims a lock whose namespace was dropped.
+    """Returns the parameters of a live lease and its remaining time in milliseconds.
+
+    Returns None if the lease is gone, is not usable by `requester`, or claims a lock in a dropped namespace.
     """
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
@@ -112,10 +113,11 @@ def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
 
 
 def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
-    """Ends the expired leases that are stored under `keys`, each at a new revision, and yields after each attached key
-    that it removes.
+    """Ends the expired leases that are stored under `keys`, each at a new revision. Yields after removing each attached
+    key.
 
-    It begins no further lease once it has removed `LEASE_KEYS_MAX` keys; the leader proposes the rest again.
+    Once `LEASE_KEYS_MAX` keys are removed, it finishes the current lease and skips the others. The leader proposes
+    those again.
     """
     removed = 0
     for key in keys:
@@ -127,7 +129,9 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
 
 
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
-    """Raises `InvalidRequest` if the keys `joining` take `lease` beyond `LEASE_KEYS_MAX` or `LEASE_KEY_BYTES_MAX`."""
+    """Raises `InvalidRequest` if attaching the keys `joining` to `lease` would exceed `LEASE_KEYS_MAX` or
+    `LEASE_KEY_BYTES_MAX`.
+    """
     count, size = measure_members(table.lease_members(lease), joining)
     if size > LEASE_KEY_BYTES_MAX:
         raise InvalidRequest(
@@ -141,7 +145,7 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 
 
 def queue(table: KeyTable, lock: bytes) -> list[int]:
-    """Returns the leases of the holder and the waiters of the lock with this `lock_key`, or none if it is free."""
+    """Returns the lease ids of a lock's holder and waiters, or [] if the lock is free. `lock` is its `lock_key`."""
     found = table.lock_claims(lock)
     for position, lease in enumerate(found):
         if table.is_lease_alive(lease):
@@ -150,7 +154,9 @@ def queue(table: KeyTable, lock: bytes) -> list[int]:
 
 
 def locked_for_ms(table: KeyTable, namespace: int) -> int:
-    """Returns an upper bound on how long the locks of a named namespace stay held without a renewal, or 0 if none is."""
+    """Returns an upper bound on how long the locks of a named namespace stay held without a renewal, or 0 if no lock is
+    held.
+    """
     remaining_ms = table.namespaces.stats[namespace].locked_until_ms - table.clock_ms
     if remaining_ms <= 0:
         return 0

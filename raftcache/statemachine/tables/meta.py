@@ -140,22 +140,22 @@ class ShardPhase(IntEnum):
 
 @dataclass(slots=True)
 class SlotOwnership(MetaRecord):
-    """The stored record of a shard's slots, of whether it serves them, and of the splits that made and ended it."""
+    """The stored record of a shard's slots, its phase, and the splits that created and closed it."""
 
     shard: Unsigned32[ShardId]
     ranges: tuple[tuple[_SlotBound, _SlotBound], ...]
     """The half-open ranges of slots that the shard has, or had until it closed. They are empty while it is filling."""
     phase: ShardPhase = ShardPhase.OPEN
     parent: Unsigned32[ShardId] = ShardId(0)
-    """The shard from which this one was split, once this one is open. It is 0 for the shards of a new cluster."""
+    """The shard's parent, which is set when the shard opens. It is 0 for the shards of a new cluster."""
     first_revision: Unsigned[Revision] = Revision(0)
     """The revision at which the shard opened. The changes up to it were made by `parent`."""
     import_term: Unsigned[Term] = Term(0)
-    """The term of the parent's leader that copies records into this shard, or 0 before the first have arrived."""
+    """The term in which the parent's leader copies records into this shard, or 0 until the first records arrive."""
     import_number: U64 = 0
     """The number of `ImportRecords` commands that the shard has applied."""
     aborted_split: Unsigned32[ShardId] = ShardId(0)
-    """The id of the first child of the newest split of this shard that was aborted, or 0."""
+    """Identifies the shard's latest aborted split by the id of its first child. It is 0 if none was aborted."""
     split: Unsigned32[ShardId] = ShardId(0)
     """For a closed shard, the id of its first child. The second child has the next id."""
     split_at: Annotated[Slot, Meta(ge=0, le=SLOT_COUNT)] = Slot(0)
@@ -204,8 +204,8 @@ class ShardUsage(MetaRecord):
     """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
 
     time_of_day_ms: U64
-    """The upper bound of the wall-clock time at the flushed shard time, in milliseconds since 1970; 0 if no entry has
-    stated it.
+    """An upper bound on the wall-clock time that corresponds to the stored shard time, in milliseconds since 1970. It
+    is 0 until a log entry has carried a wall-clock time.
     """
     counts: dict[U32, tuple[U64, U64, U64]]
     """Maps the number of each non-empty namespace, ascending, to `(keys, quota bytes, keys with a TTL)`."""

@@ -126,11 +126,10 @@ class NamespaceTable:
         return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
 
     def keys_within(self, number: int, bytes_max: int) -> int:
-        """Estimates how many keys of the namespace `number` together have `bytes_max` bytes of records, and returns at
-        least 1.
+        """Estimates how many keys of the namespace `number` fit into `bytes_max` bytes of records, but at least 1.
 
         The pages of collections are left out, because removing a key reads none of them. Pages are counted only for the
-        whole shard, so the estimate is too high if another namespace has many.
+        whole shard, so the estimate is too high if another namespace has many pages.
         """
         used = self.usage(number)
         # A page counts for up to a half more in its collection's quota than as a record.

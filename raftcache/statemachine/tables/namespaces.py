@@ -37,7 +37,9 @@ class Eviction(IntEnum):
 @dataclass(slots=True, frozen=True)
 class Namespace:
     """The settings of a namespace: its name, quotas, eviction policy and default TTL. The quotas are for all shards
-    together. Backups hold it, so a field keeps its name, and a new one needs a default.
+    together.
+
+    Backups store these settings, so a field must never be renamed, and a new field needs a default.
     """
 
     number: U32 = DEFAULT_NAMESPACE
@@ -51,7 +53,8 @@ class Namespace:
     renamed_epoch: U64 = 0
     """The epoch of the list of namespaces at which this namespace was last renamed, or 0 if it never was."""
     suspended_epoch: U64 = 0
-    """The epoch at which the namespace was suspended because it is about to lose its name, or 0 if it is not suspended.
+    """The epoch of the list of namespaces at which this namespace was suspended, or 0 if it is not suspended. A
+    namespace is suspended just before it loses its name.
     """
 
     def limits(self) -> tuple[int, int]:
@@ -106,13 +109,15 @@ class NamespaceStats(Packed):
     creations: U64 = 0
     """The total number of keys that were created. Only a pinned namespace counts them."""
     changes: U64 = 0
-    """How often a key has changed, other than by expiring. The default namespace does not count them."""
+    """The total number of changes to keys, not counting expirations. The default namespace does not count them."""
     locked_until_ms: U64 = 0
-    """The shard time by which all claims to its locks have expired. The default namespace does not keep it."""
+    """The shard time by which all claims to the namespace's locks will have expired. It is not tracked for the default
+    namespace.
+    """
 
 
 class NamespaceTotals(Packed):
-    """What a shard holds of one namespace, and its counters."""
+    """The size, key count and counters of one namespace in one shard."""
 
     record_bytes: U64
     keys: U64

@@ -93,7 +93,9 @@ class PageDeleter:
             table.discard(garbage_key, GARBAGE, ChangeKind.DELETED)
 
     def _delete_range(self, prefix: bytes, lo: int, hi: int) -> int:
-        """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the number below which none is left."""
+        """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the page number to resume at, or `hi` if
+        done.
+        """
         first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
         found = self._table.fingerprints.checked_keys(first, end, self._pages_left)
         self._pages_left -= not found
@@ -113,7 +115,8 @@ class PageDeleter:
 
 
 def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:
-    """Stores the pages that one command writes, and deletes those that it frees or marks them as garbage.
+    """Stores the pages that one command writes, and deletes the pages that it frees. Freed pages beyond the limit for
+    one command are marked as garbage instead.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """

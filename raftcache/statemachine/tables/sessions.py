@@ -43,21 +43,27 @@ from raftcache.statemachine.tables.session_record import SESSION_RECORD, Session
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 SHARD_BITS = 16
-"""The low bits of a session id, which hold its shard and so make it unique. The other 47 bits count from 1."""
+"""The number of low bits of a session id that hold the shard id, which makes session ids unique across shards. The
+other 47 bits are a counter that starts at 1.
+"""
 
 REPLY_OVERHEAD_BYTES = 128
-"""The memory that a cached reply counts for beyond its bytes: a dict slot, an int and a bytes header."""
+"""The bytes charged for a cached reply in addition to its length: a dict slot, an int and a bytes header."""
 
 DIGEST_BYTES: Final = 16
-"""The length of the hash of an operation, which is cached with the operation's reply to recognize a true retry."""
+"""The length of an operation's hash. The hash is cached with the reply, to distinguish a retry from a different
+operation with the same stamp.
+"""
 _DIGEST_FOLLOWS: Final = b"\0"
 """The first byte of a cached reply that has its operation's digest before the result. No result begins with it."""
 
 PLAIN_REPLY_BYTES = 11 + REPLY_OVERHEAD_BYTES
-"""The bytes that the cached reply of a plain write counts for, however large its revision is."""
+"""The bytes charged for the cached reply of a plain write, however large its revision is."""
 
 IDLE_ROUNDS = 4
-"""A session counts as idle if its last use lies this many times as far back as that of the median session."""
+"""A session counts as idle if it has been unused for more than this many times as long as its user's median session.
+Time is measured in log entries.
+"""
 CLOSE_AT_ONCE_MAX = 64
 """The most sessions that a leader closes at once to free reply bytes.
 
@@ -69,7 +75,9 @@ OWNER_WORK_BYTES: Final = 512
 
 SAMPLE_SESSIONS = 128
 SAMPLE_BYTES = 32 << 10
-"""The size at which `SessionTable.sample` stops. This limit, like `SAMPLE_SESSIONS`, takes 0.25 ms."""
+"""The size at which `SessionTable.sample` stops. Encoding this many bytes takes 0.25 ms, as does encoding
+`SAMPLE_SESSIONS` sessions.
+"""
 
 RETRIED_FAILURE = "the first attempt of this command was refused for this reason; nothing was changed"
 
@@ -124,8 +132,8 @@ class ShardSession:
     first_unacked: int = 1
     """The lowest sequence number whose reply the client may not have received. It only rises."""
     replies: dict[int, bytes | int] = field(default_factory=dict)
-    """The cached reply for each sequence number: an encoded result, perhaps after the digest of its operation, or
-    just the revision for a plain successful write.
+    """The cached reply for each sequence number. For a plain successful write it is just the revision. Otherwise it is
+    the encoded result, which may be prefixed with the operation's digest.
     """
     reply_bytes: int = 0
     """The bytes of the cached replies in `replies` and `runs`, including overhead."""
@@ -152,7 +160,7 @@ class SessionTable:
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
         assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
         self.last_number = last_number
-        """The number in the id of the last session that was opened, or 0. The state machine stores it."""
+        """The counter part of the newest session id, or 0 if no session was opened yet. The state machine stores it."""
         self._shard = shard
         self._limits = limits
         # Each write reads these. Compiled code reads its own fields faster than those of `limits`.
@@ -211,13 +219,13 @@ class SessionTable:
     def to_close(self, *, opening: int, user: UserId) -> list[ShardSession]:
         """Returns the sessions that a leader should close before its next commands, to avoid plain LRU eviction.
 
-        With `opening` = n, it makes space for the n-th new session of a batch, which `user` opens, provided that no
-        other user has more sessions. It picks that user's least recently used session if that is idle, and otherwise
-        the median one. With one active client too many, the least recently used session writes next; closing it would
-        make every write reopen a session and push out the next client.
+        With `opening` = n, `user` is opening the n-th new session of a batch. If the table is full and no other user
+        has more sessions, one session of `user` is picked: the least recently used one if it is idle, and otherwise the
+        median one by last use. Plain LRU thrashes when there is one active client too many: it closes the session that
+        writes next, so every write reopens a session and evicts the next client.
 
-        With `opening` = 0, it picks the largest sessions of the users with the most reply bytes if the shard nears its
-        limit. That looks at all sessions, so call it once per batch.
+        With `opening` = 0, it frees memory if the shard nears its limit of reply bytes. It picks the largest sessions
+        of the users with the most reply bytes. That scans all sessions, so call it once per batch.
         """
         limits, chosen = self._limits, list[ShardSession]()
         if opening:
@@ -369,7 +377,7 @@ class SessionTable:
         self._reply_bytes += count * PLAIN_REPLY_BYTES
 
     def _unknown(self, session_id: int) -> Failure:
-        """Returns the failure for an unknown session. It does not tell another user's session from a missing one."""
+        """Returns the failure for an unknown session. It is the same for a missing session and for another user's."""
         if shard_of_session(session_id) == self._shard:
             why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here by this user"
         else:
@@ -428,8 +436,8 @@ class SessionTable:
         return max(map(len, self._by_owner.values()))
 
     def _evict_for_session(self, opener: UserId) -> None:
-        """Closes the least recently used session of the users who have the most, to make space for a new session of
-        `opener`. If `opener` is among those users, the others keep theirs.
+        """Closes one session to make space for a new session of `opener`. It takes the least recently used session
+        among the users with the most sessions. If `opener` is one of those users, it takes a session of `opener`.
         """
         most = self._sessions_per_user_max()
         own = self._by_owner.get(opener)
@@ -562,7 +570,7 @@ def shard_of_session(session_id: int) -> ShardId:
 
 
 def _last_use(session: ShardSession) -> tuple[int, int, int]:
-    """Returns the log index and the position in that entry of the session's last command, and its id to break ties."""
+    """Returns a sort key that orders sessions by their last command: `(log index, position in the entry, session id)`."""
     return session.used_index, session.used_position, session.id
 
 
@@ -575,7 +583,7 @@ def _cached_result(reply: bytes | int) -> Result:
 
 
 def _size(reply: bytes | int) -> int:
-    """Returns the bytes that one cached reply counts for in the session limits, including its overhead."""
+    """Returns the bytes that one cached reply is charged against the session limits, including its overhead."""
     return PLAIN_REPLY_BYTES if isinstance(reply, int) else len(reply) + REPLY_OVERHEAD_BYTES
 
 

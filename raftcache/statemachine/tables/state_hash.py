@@ -85,8 +85,10 @@ class HashPage:
 
 
 class StateHash:
-    """The record count and checksum sum (`SlotHash`) of each slot in a shard. A writer updates the one that `touch`
-    returns. A *page* here is a `HashPage`: adjacent slots that are stored as one record.
+    """The record count and checksum sum (`SlotHash`) of each slot in a shard.
+
+    A writer gets a slot's `SlotHash` from `touch`, and updates it. A *page* here is a `HashPage`: adjacent slots that
+    are stored as one record.
     """
 
     def __init__(self) -> None:
@@ -157,7 +159,7 @@ class StateHash:
         }
 
     def sizes(self, overhead_bytes: int) -> dict[int, int]:
-        """Returns the bytes of the records in each slot that has any, by slot. Each counts with `overhead_bytes` more."""
+        """Maps each nonempty slot to the total bytes of its records, plus `overhead_bytes` per record."""
         return {
             number * PAGE_SLOTS + at: slot_hash.size + overhead_bytes * slot_hash.count
             for number, page in self._written()

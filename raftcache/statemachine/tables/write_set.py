@@ -84,7 +84,9 @@ class WriteSet:
         return self._keys.if_alive(entry)
 
     def key_set_tag(self) -> bytes:
-        """Returns the namespace's `NamespaceTable.key_set_tag_of`, which ignores the buffered writes."""
+        """Returns a tag that changes whenever the pinned namespace gains or loses a key. It ignores the buffered
+        writes. See `NamespaceTable.key_set_tag_of`.
+        """
         return self._keys.namespaces.key_set_tag_of(self._namespace)
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
@@ -145,11 +147,11 @@ class WriteSet:
     def put_collection(
         self, key: bytes, root: bytes, lifetime: Lifetime, spliced: list[tuple[int, bytes]], freed: list[int]
     ) -> None:
-        """Records for the commit that `key` holds the collection with the encoded `root`. The command must not read the
+        """Buffers a write that makes `key` hold the collection with the encoded `root`. The command must not read the
         key afterwards.
 
-        `spliced` has the number of each page that changes with its encoded splices, and `freed` the ascending numbers
-        of the pages that are no longer used.
+        `spliced` has a pair (page number, encoded splices) for each changed page. `freed` has the ascending numbers of
+        the pages that are no longer used.
 
         Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit.
         """

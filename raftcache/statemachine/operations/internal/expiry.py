@@ -26,9 +26,7 @@ class Expire(MaintenanceOperation):
     namespace: U32 = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
-        """Removes the expired keys. For leases it leaves that to `table.pending_work`, which the state machine runs
-        next.
-        """
+        """Removes the expired keys. Expired leases are left to `table.pending_work`, which the state machine runs next."""
         keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == LEASES:
@@ -39,7 +37,7 @@ class Expire(MaintenanceOperation):
 
 @dataclass(slots=True)
 class Renew(MaintenanceOperation):
-    """Restarts the sliding TTL of those of `keys` that have one and are not expired."""
+    """Restarts the sliding TTL of each of `keys`. It skips keys that have expired or have no sliding TTL."""
 
     term: Term
     keys: list[bytes]

@@ -19,7 +19,7 @@ from raftcache.statemachine.tables.namespaces import QuotaAllocation
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
-    """A command that replaces the shard's list of namespaces, and the shard's part of each one's quota.
+    """A command that replaces the shard's list of namespaces, and the shard's share of each namespace's quota.
 
     Result: an `InternalResult`, which fails if the command is out of date.
     """

@@ -52,8 +52,9 @@ class Restore(Operation):
 
     It first raises the shard's revision to `revision`, and then writes the unexpired keys at one revision.
 
-    Result: an `InternalResult`. It fails once the shard's revision is `LOADING_REVISIONS` beyond `revision`. The end of a
-    restore jumps there, so a delayed duplicate cannot undo later writes of clients.
+    Result: an `InternalResult`. It fails once the shard's revision has reached `revision + LOADING_REVISIONS`. A
+    restore ends by raising the shard's revision to that value, so a delayed duplicate cannot undo later writes of
+    clients.
     """
 
     revision: int
@@ -91,9 +92,9 @@ class Restore(Operation):
         table.release_pages(slot_in(self.namespace, saved.key), saved.value)
 
     def _keep_pages(self, table: KeyTable, saved: SavedKey) -> None:
-        """Deletes the garbage record that lists the pages of the restored collection `saved`, if there is one. It
-        exists if an earlier attempt has written the key, and the key has then expired by the shard's time but not yet
-        by the wall clock.
+        """Keeps the pages of the restored collection `saved` from being freed, by deleting any garbage record that
+        lists them. Such a record exists if an earlier attempt wrote the key, and the key then expired in shard time but
+        not yet by the wall clock.
         """
         key, _ = garbage_of_root(slot_in(self.namespace, saved.key), saved.value)
         if table.stored(key, GARBAGE) is not None:

@@ -42,7 +42,9 @@ from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 
 def split_copy_checksum(record_count: int, state_hash: int) -> bytes:
-    """Encodes a record count and a state hash as the checksum by which a child is compared with its part of the parent."""
+    """Encodes a record count and a state hash as a checksum. A split uses it to verify that a child matches its part of
+    the parent.
+    """
     return record_count.to_bytes(8, "big") + state_hash.to_bytes(HASH_BYTES, "big")
 
 
@@ -76,8 +78,8 @@ class ImportRecords(SplitOperation):
     """
 
     term: Term
-    """The term of the parent's leader. A child takes records from one leader only, because the next leader does not
-    know which of them are out of date.
+    """The term of the parent's leader. A child accepts records from one leader only, because a later leader does not
+    know which of the copied records are out of date.
     """
     number: int
     """The position of this command among those for the child, counted from 1."""
@@ -131,10 +133,10 @@ class ImportRecords(SplitOperation):
 
 @dataclass(slots=True)
 class CloseShard(SplitOperation):
-    """The command that decides a split: the shard stops serving for good, and its two children take over its slots.
+    """The command that commits a split: the shard stops serving for good, and its two children take over its slots.
 
-    Result: an `InternalResult`. It fails if the split was aborted, or if this is not the first command after the log index
-    `after`, at which the children were compared with the shard.
+    Result: an `InternalResult`. It fails if the split was aborted. It also fails unless this command directly follows
+    the log index `after`, because the children were compared with the shard at that index.
     """
 
     split: ShardId
@@ -156,7 +158,7 @@ class CloseShard(SplitOperation):
 
 @dataclass(slots=True)
 class AbortSplit(SplitOperation):
-    """A command after which a split can no longer close its shard, so that the split's children may be deleted.
+    """The command that aborts a split. Afterwards the split can never close the parent, so its children may be deleted.
 
     Result: an `InternalResult`, which fails if the shard is closed already.
     """

@@ -29,9 +29,9 @@ class Append(TimedWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
     namespace: U32 = DEFAULT_NAMESPACE
     value_bytes_max: U32 = VALUE_BYTES_CEILING
-    """The largest allowed value after the append.
+    """The maximum size of the value after the append.
 
-    `check` lowers it to the gateway's setting, which thus reaches all replicas through the log.
+    `check` lowers it to the gateway's configured limit. All replicas thus get the same limit from the log.
     """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:

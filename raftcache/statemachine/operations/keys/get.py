@@ -23,7 +23,9 @@ class Get(KeyOperation):
     A replica that may be staler passes the read to the leader.
     """
     any_type: Local[bool] = False
-    """Whether a key that holds a collection is returned too. It is not encoded, and so holds only for a local read."""
+    """Whether a key that holds a collection is returned too. This field is not sent to other nodes, so it affects only
+    a local read.
+    """
 
     @staticmethod
     def writes() -> bool:

@@ -49,7 +49,9 @@ class Increment(TimedWrite):
         return slot
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns 0 without a minimum or maximum. Otherwise a refusal may return the digits of the current number."""
+        """Returns the maximum length of a number if the increment has a minimum or maximum, and otherwise 0. An
+        out-of-bounds result may carry the current number.
+        """
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
     def evaluate(self, state: WriteSet) -> IncrementResult | OutOfBoundsResult:

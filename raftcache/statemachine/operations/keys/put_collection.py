@@ -14,7 +14,7 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _FREED_PAGE_BYTES: Final = 8
-"""The bytes that a freed page's number adds to the size of a request. A number above 32 bits really takes one more."""
+"""The bytes that each freed page number adds to the size of a request. A number above 32 bits really takes 9."""
 _SPLICED_PAGE_BYTES: Final = 15
 """The most bytes that a changed page takes in an encoded request, beyond its byte edits."""
 
@@ -31,7 +31,7 @@ class PutCollection(KeyOperation):
     key: bytes
     root: bytes
     spliced: list[tuple[int, bytes]] = field(default_factory=list)
-    """The number of each new or changed page, with its encoded splices (`model/splices.py`)."""
+    """The `(page number, encoded splices)` of each new or changed page; see `model/splices.py`."""
     freed: list[int] = field(default_factory=list)
     """The ascending numbers of the stored pages that the collection no longer uses."""
     ttl_ms: int = 0

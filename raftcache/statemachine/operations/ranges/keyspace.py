@@ -26,10 +26,12 @@ PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 4 << 20
 """The most bytes of values that one page of `ListKeys` reads and verifies.
 
-This limit, like `PAGE_KEYS_MAX`, takes a few milliseconds.
+Reading this many bytes, or `PAGE_KEYS_MAX` keys, takes a few milliseconds.
 """
 PAGE_KEY_BYTES_MAX: Final = 128 << 10
-"""The bytes of keys at which a page ends, because the caller matches them against a pattern in one step."""
+"""A page of listed keys ends once its keys total this many bytes. The limit exists because the caller matches all keys
+of a page against a pattern in one step.
+"""
 
 
 class KeyspaceRead(Operation):
