@@ -35,12 +35,12 @@ BOOT_IDS_MAX = 50_000
 """The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""
 
 DISOWNED_MAX = 1_000
-"""The most boot ids that a data directory remembers of its copies. A copy that stays in use may add one each time it
-restarts.
+"""The most boot ids that are remembered as belonging to copies of this data directory. A copy that stays in use may add
+a boot id each time it restarts.
 """
 
 DiskProgress = tuple[int, int, int]
-"""How far a node's disk is known to be: its boot id, its durable WAL position, and its number of hard-state saves."""
+"""A node's durable disk position: (boot id, WAL position, number of hard-state saves)."""
 
 
 class BootHistoryFile(msgspec.Struct, kw_only=True):
@@ -67,7 +67,7 @@ def new_boot_id() -> int:
 
 
 class BootHistory:
-    """The boot ids of all runs on one data directory, and how far the disk was when each run ended."""
+    """The boot id and the final disk position of each run of a node on one data directory."""
 
     def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = new_boot_id, realm: str = "") -> None:
         """Loads the history. `draw` generates boot ids. `realm` is the setting `node.realm`, a name that keeps a
@@ -88,9 +88,8 @@ class BootHistory:
         self._last = 0
         """The boot id of the most recent run, whose end only the next WAL recovery can determine."""
         self.disowned: dict[int, None] = {}
-        """The boot ids of copies of this directory, oldest first.
-
-        A peer that reports one of them proves nothing against this directory.
+        """The boot ids of copies of this directory, oldest first. If a peer reports one of them, this directory does
+        not count as stale.
         """
         intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}", BootHistoryFile)
         saved = _newest(intact)

@@ -103,7 +103,7 @@ class DataDirectoryIdentity:
 
 
 class _DataFormat(msgspec.Struct):
-    """The one field of `identity.json` that every release writes, whatever else it changes."""
+    """The format number in `identity.json`. Every release writes this field, even if the rest of the file changes."""
 
     format_version: int
 
@@ -239,7 +239,7 @@ class DataDirectory:
         return f"{self.path}/{REPLICAS}/{replica}"
 
     def delete_replica_directories(self, removed: Iterable[ReplicaId]) -> list[ReplicaId]:
-        """Deletes the directories of `removed` replicas that a crash has left, and returns those replicas."""
+        """Deletes any directories of `removed` replicas that remain after a crash. Returns the replicas that had one."""
         present = set(self._disk.listdir(f"{self.path}/{REPLICAS}"))
         found = sorted(replica for replica in removed if str(replica) in present)
         for replica in found:

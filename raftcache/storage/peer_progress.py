@@ -29,9 +29,8 @@ _RECORD_BYTES = _FIELDS.size + _CRC.size
 
 
 class PeerProgressFile:
-    """The open file of the peers' disk progress.
-
-    Its directory entry becomes durable with the next save of the address book, which is in the same directory.
+    """The open file that records how much each peer is known to have saved to its disk. The file's directory entry
+    becomes durable with the next save of the address book, which is in the same directory.
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
@@ -65,7 +64,7 @@ class PeerProgressFile:
             pass
 
     def sync(self) -> None:
-        """Makes the written records durable. It uses a descriptor of its own, so it may run in a thread beside `close`."""
+        """Makes the written records durable. It opens its own descriptor, so another thread may call `close` meanwhile."""
         with suppress(OSError):
             file = self._disk.open(self._path)
             try:

@@ -45,7 +45,9 @@ PART_BYTES = 16 << 20
 Object stores reach full speed at about this size. A save buffers one part per shard, and loses it if interrupted.
 """
 SYNC_BYTES = 512 << 10
-"""The bytes of a local file that are synced at once. A node on the same disk waits for each such sync with its log."""
+"""The bytes written to a local file between two fsyncs. It is small because each fsync delays the log writes of a node
+on the same disk.
+"""
 
 
 class ArchiveError(OSError):

@@ -35,7 +35,9 @@ class BackupPart:
 
 @dataclass(slots=True, frozen=True)
 class BackupSource:
-    """The temporary copy on a node from which a shard is saved. An interrupted save can resume only from it."""
+    """Identifies the temporary backup copy from which a shard is saved. An interrupted save can resume only from the
+    same copy.
+    """
 
     node: int
     copy: int
@@ -102,7 +104,9 @@ class BackupManifest:
 
     @property
     def window_ms(self) -> int:
-        """The time from the start of the backup until its last shard was copied. Each shard's state lies within it."""
+        """The time from the start of the backup until its last shard was copied. Each shard was saved as of one moment
+        in this window.
+        """
         return max([0, *[shard.source.taken_ms - self.started_ms for shard in self.shards.values()]])
 
     @property
@@ -128,16 +132,17 @@ class BackupManifest:
 
     @property
     def namespaces(self) -> list[Namespace]:
-        """The namespaces of the backup, from the shard with the newest list.
-
-        Keys of other namespaces belong to dropped ones.
+        """The namespaces of the backup, from the shard with the newest list. If a saved key's namespace is not listed,
+        that namespace was dropped.
         """
         heads = [shard.head for shard in self.shards.values()]
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
     def copied_before_rename(self) -> dict[int, list[str]]:
-        """Maps each shard that was copied before namespaces were renamed to their new names. A conversion or restore
-        fills a namespace before it renames it, so the shard's copy may lack that namespace's keys.
+        """Returns `{shard: names}`, with the new names of the namespaces that were renamed after the shard was copied.
+
+        A conversion or restore fills a namespace before it renames it, so the shard's copy may lack that namespace's
+        keys.
         """
         listed = self.namespaces
         found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}
@@ -173,8 +178,8 @@ class BackupManifest:
 
 
 def _renamed_since(head: BackupShardHeader, listed: list[Namespace]) -> list[str]:
-    """Returns the names of the `listed` namespaces that were renamed after the shard of `head` was copied, and that may
-    have keys in it.
+    """Returns the names of the `listed` namespaces that were renamed after a shard was copied, and may have keys in
+    that shard. `head` is the shard's header in the backup.
     """
     names = {each.number: each.name for each in listed}
     # Backups of release 0.4 have no `renamed_epoch`. In them, a rename shows as a number with two names.

@@ -22,8 +22,8 @@ READ_BYTES = 256 << 10
 Sending them takes the event loop a few tenths of a millisecond.
 """
 COPY_BYTES_PER_SECOND_MIN = 16 << 20
-"""The lowest rate limit of copying a state for a backup. Clients hardly notice this rate, and a slower copy would only
-keep old pages of the state from being reused for longer.
+"""A backup copy is never throttled below this rate. Clients hardly notice it, and a slower copy would only delay the
+reuse of the database's old pages.
 """
 FREE_BYTES = 4 << 20
 FREE_PAUSE_SECONDS = 0.02

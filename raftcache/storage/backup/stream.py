@@ -130,7 +130,7 @@ class BackupBlock:
 def pack(records: Records) -> Iterator[bytes]:
     """Yields the blocks of a shard's backup stream.
 
-    Raises: `Corruption` if the state is damaged, at the latest in place of the end block.
+    Raises: `Corruption` if the state is damaged. The end block is then never yielded.
     """
     compress = zstandard.ZstdCompressor(COMPRESSION_LEVEL, write_checksum=True).compress
 

@@ -19,11 +19,13 @@ from typing import IO
 CHANNEL_VARIABLE = "_RAFTCACHE_CHANNEL"
 """The environment variable that tells the child the file descriptor of its pipe to the parent."""
 CHANNEL_BYTES = 1 << 20
-"""The capacity of the pipe to the parent, which is how far the child works ahead. It is the most that Linux allows by
-default.
+"""The capacity of the pipe to the parent. It limits how far the child's output can run ahead of the parent's reads.
+Linux allows no more by default.
 """
 NICE = 10
-"""How far the child's priority is below the node's. Clients come first, but a busy host does not starve the child."""
+"""The child's nice value, relative to the node's. Serving clients has priority, but the child still gets CPU time on a
+busy host.
+"""
 ERROR_BYTES_MAX = 500
 """How much of the end of the child's standard error is kept, to explain a failure."""
 

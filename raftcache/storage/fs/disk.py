@@ -44,8 +44,7 @@ class DiskFile(Protocol):
 
     def pread_uncached(self, length: int, offset: int) -> bytes:
         """Reads like `pread`, but from the disk, and leaves the page cache as it is. Dirty pages are written first.
-
-        `length` and `offset` must be multiples of 4096. Unlike `drop_cache`, it also works below mapped pages.
+        `length` and `offset` must be multiples of 4096. Unlike `drop_cache`, it also works for memory-mapped pages.
         """
         ...
 
@@ -320,8 +319,8 @@ def make_directory(disk: Disk, path: str) -> None:
 def make_durable_directory(disk: Disk, path: str) -> None:
     """Creates the directory `path` if it is missing, and always syncs both it and its parent.
 
-    A killed process may have left names there that are visible but not durable. A power cut would lose them, and
-    everything that was built on them since.
+    A killed process may have left directory entries there that are visible but not synced. A power cut would lose them,
+    and all later data that depends on them.
     """
     if not disk.exists(path):
         disk.mkdir(path)

@@ -30,8 +30,8 @@ def seal(document: object) -> bytes:
 def unseal(data: bytes, document_type: type[Document]) -> Document:
     """Verifies the checksum of a file that `seal` wrote, and decodes it as `document_type`.
 
-    Raises: `ValueError` if it is damaged, or lacks a field of that type. The checksum does not cover the file's name,
-    so only the fields reveal the content of another file.
+    Raises: `ValueError` if the file is damaged, or lacks a field of `document_type`. The checksum does not cover the
+    file's name, so content that belongs to another file is detected only by its fields.
     """
     fields = json.loads(data)
     if not isinstance(fields, dict) or fields.pop("crc32c", None) != _checksum(fields):
@@ -49,8 +49,8 @@ def write_mirrored(files: SmallFiles, path: str, document: object) -> None:
 def read_mirrors(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
     """Reads the file at `path` and its mirror copy as `document_type`.
 
-    Returns the content of the intact copies, the main file's first, and the paths of the damaged ones. Both lists are
-    empty if neither file exists.
+    Returns `(contents of the intact copies, paths of the damaged copies)`, with the main file before its mirror. Both
+    lists are empty if neither file exists.
 
     Raises: `OSError`.
     """
@@ -64,7 +64,8 @@ def read_mirrors(disk: Disk, path: str, document_type: type[Document]) -> tuple[
 
 
 def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
-    """Returns the intact contents and the damaged paths of a mirrored file that the node cannot start without.
+    """Reads a mirrored file that the node needs in order to start. Returns `(contents of the intact copies, paths of
+    the damaged copies)`.
 
     Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
     """

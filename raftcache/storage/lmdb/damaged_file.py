@@ -95,10 +95,11 @@ class DamagedFile:
         yield from self._walk(root.page, root.depth, b"", None)
 
     def unreached_records(self, root: TreeRoot) -> Iterator[Record | None]:
-        """Yields the intact records of the leaves that belong to the commit `root`, but that a damaged branch page has
-        hidden from the finished `walk`. Two records that have no None between them are neighbours in key order.
+        """Yields the intact records of the commit `root` that `walk` missed because of a damaged branch page. Call it
+        after `walk` has finished. Two records that have no None between them are neighbours in key order.
 
-        Those are the leaves that the commit's free list does not name. If that list is damaged, it yields nothing.
+        It reads each leaf that `walk` did not reach and that is not in the commit's free list. If that list is damaged,
+        it yields nothing.
         """
         if root.meta is None or not self._size:
             return
@@ -229,7 +230,7 @@ def _offsets(number: int, page: bytes, kind: int) -> tuple[int, ...]:
 
 
 def _is_complete(page: bytes, offsets: tuple[int, ...]) -> bool:
-    """Returns whether the nodes at `offsets` fill the used part of `page`, so that the page holds no unlisted node."""
+    """Returns whether `offsets` lists all LMDB nodes of `page`: their sizes must add up to the page's used space."""
     _, _, kind, _, upper = PAGE_HEADER.unpack_from(page)
     for offset in offsets:
         size, flags, key_bytes = NODE.unpack_from(page, min(offset, len(page) - NODE_BYTES))

@@ -20,10 +20,8 @@ class Suspendable(Protocol):
     """A replica's database that can close its files while it is idle, to save file descriptors."""
 
     def suspend_if_idle(self) -> bool:
-        """Closes the state's files unless it is being copied, was used since the last call, or needs a checkpoint
-        first.
-
-        Returns whether they are closed.
+        """Closes the database's files, unless the database is being copied, was used since the last call, or needs a
+        checkpoint first. Returns whether the files are closed.
         """
         ...
 
@@ -34,8 +32,8 @@ class OpenEnvironments:
     """
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
-        """Only environments that are being copied, or wait for a checkpoint, may exceed `open_max`. `on_many` is called
-        once, as soon as more than `KEPT_OPEN` are open.
+        """`open_max` limits the open environments. It is exceeded only for those that are being copied or wait for a
+        checkpoint. `on_many` is called once, as soon as more than `KEPT_OPEN` are open.
         """
         self._on_many = on_many
         self._open_max = open_max

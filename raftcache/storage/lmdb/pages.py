@@ -143,7 +143,9 @@ class _PageTally:
             self.seen[number] = 1
 
     def check_totals(self, tree: BTree) -> None:
-        """Raises `Corruption` unless the counts since the last call are those that `tree` states, and resets them."""
+        """Checks the page and record counts against the totals of `tree`, and resets the counts. Raises: `Corruption`
+        if they differ.
+        """
         found = (self.branch_pages, self.leaf_pages, self.overflow_pages, self.entries)
         stated = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
         if found != stated:
@@ -280,9 +282,8 @@ class CommitReader:
                 self._prefetch(sorted([child[0] for child in stack[waiting:]]))
 
     def _prefetch(self, numbers: list[int]) -> None:
-        """Lets the disk read the pages with the ascending `numbers` at once, because after a power cut none is cached.
-
-        Adjacent pages take one request.
+        """Asks the kernel to read ahead the pages with the ascending `numbers`, because the page cache is empty after a
+        power cut. Adjacent pages share one request.
         """
         first = 0
         for at in range(1, len(numbers) + 1):

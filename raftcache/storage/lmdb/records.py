@@ -49,8 +49,8 @@ The LMDB versions cannot read each other's files, and `pages.py` knows only this
 """
 
 MAP_SIZE_FACTOR = 4
-"""The size of LMDB's memory map, as a multiple of the size that the file has when it is opened. The environment is
-reopened when its map is half full, which leaves the other half for the pages that a long copy retains.
+"""The size of LMDB's memory map, as a multiple of the file's size at opening. The environment is reopened when its map
+is half full. The other half lets the file grow while a slow copy keeps old pages from being reused.
 """
 
 MAP_BYTES_FLOOR = 256 << 20
@@ -80,8 +80,8 @@ class LmdbConfig:
     Some ARM kernels give a process only 512 GiB, and `ulimit -v` may give it less.
     """
     waste_bytes_min: int = 256 << 20
-    """A file is replaced by a compact copy when its free pages exceed twice its records by this many bytes. Free pages
-    below that are what checkpoints under load leave behind, and later writes reuse them.
+    """A file is replaced by a compact copy when `free bytes >= 2 * live bytes + waste_bytes_min`. Less free space is
+    normal: checkpoints under load leave free pages behind, and later writes reuse them.
     """
     readers_max: int = 16
     """The number of LMDB reader slots.
@@ -118,7 +118,7 @@ class LmdbRecords:
         self._used = True
         """Whether the environment was used since the last `suspend_if_idle`."""
         self.wants_to_close = False
-        """Whether the environment is idle and should be suspended, but has commits after its retained one."""
+        """Whether the environment is idle, but cannot be suspended because its retained commit is not the latest."""
         self._retained_commits: list[LmdbRetainedCommit] = []
         self._suspended: _Suspended | None = None
         self._map_bytes = 0
@@ -166,7 +166,7 @@ class LmdbRecords:
         return self._transaction
 
     def _resume(self, suspended: _Suspended) -> None:
-        """Reopens the suspended environment. Raises: `StateLost` if that fails, or if it is at another commit."""
+        """Reopens the suspended environment. Raises: `StateLost` if that fails, or if its last commit has changed."""
         if suspended.lost is None:
             try:
                 self._open()
@@ -197,9 +197,8 @@ class LmdbRecords:
         return self._suspended is not None
 
     def suspend(self) -> None:
-        """Closes the environment's files until its next use, unless a commit is being read or an older one is retained.
-
-        It never raises; an error surfaces at that use.
+        """Closes the environment's files until its next use. It does nothing while a commit is being read, and leaves
+        the files open if a commit other than the latest is retained. It never raises; the next use raises any error.
         """
         if self._suspended is not None or self._is_being_read():
             return
@@ -436,10 +435,10 @@ class LmdbRetainedCommit:
             raise failures[0]
 
     def _copy(self, descriptor: int, failures: list[Exception]) -> None:
-        """Lets LMDB write a compacted copy of this commit to `descriptor`, closes that, and adds any error to
+        """Writes a compacted copy of this commit to `descriptor`, and closes the descriptor. An error is appended to
         `failures`.
 
-        LMDB's uncompacted copy is no option: it waits for the write transaction, which never ends here.
+        An uncompacted copy would hang: LMDB waits for the write transaction to end, and one is always open here.
         """
         try:
             self._environment.copyfd(descriptor, compact=True, txn=self._transaction)
@@ -492,10 +491,9 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
 
 
 def _allocate_lock_file(directory: Path, readers: int) -> None:
-    """Gives the lock file of the closed LMDB environment in `directory` its disk blocks, for so many `readers`.
+    """Preallocates the lock file of the closed LMDB environment in `directory`, with `readers` reader slots.
 
     LMDB would create a sparse file and write it through a memory map. On a full disk that ends the process with SIGBUS.
-
     Raises: `OSError` if the disk is full.
     """
     directory.mkdir(0o700, exist_ok=True)

@@ -24,7 +24,9 @@ POLL_MS = 50
 """How often the parent checks for cancellation while the verifying child process runs."""
 
 QUICK_BYTES_MAX = 1 << 20
-"""The largest state that is verified without a child process. That takes up to 40 ms, and starting one takes 170 ms."""
+"""The size of the largest state that is verified without a child process. Verifying it takes up to 40 ms, while
+starting a process takes 170 ms.
+"""
 
 
 def lmdb_state_store(
@@ -89,8 +91,8 @@ class LmdbEngine:
         return records.used_bytes() - records.live_bytes()
 
     def is_fragmented(self) -> bool:
-        """Returns whether the file's unused pages exceed twice its records by `waste_bytes_min`, which is far more than
-        checkpoints retain.
+        """Returns whether the file's unused bytes are at least twice its live bytes plus `waste_bytes_min`. Checkpoints
+        alone retain far less than that.
         """
         return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
@@ -102,7 +104,7 @@ class LmdbEngine:
         return self._require_open().needs_larger_map()
 
     def grow(self) -> None:
-        """Gives the environment a larger memory map by reopening it, unless that would release an older commit."""
+        """Reopens the environment to enlarge its memory map, unless an older commit is still retained."""
         self._require_open().suspend()
 
     def _require_open(self) -> LmdbRecords:

@@ -16,13 +16,15 @@ from raftcache.storage.lmdb.pages import CommitReader
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
 REQUEST_BYTES = 128 << 10
-"""The size of one request to read ahead. With its default settings, Linux may ignore the rest of a larger one."""
+"""The size of one readahead request. With its default settings, Linux may cut a larger request short."""
 IN_FLIGHT_BYTES = 2 << 20
 """The most bytes that are requested from the disk at once, so that a sync of the log does not queue behind more."""
 
 
 def verdict_on(path: str, root: bytes) -> bytes:
-    """Verifies the commit with the meta page `root` in the file at `path`, and returns the verdict."""
+    """Verifies the LMDB commit whose meta page is `root`, in the file at `path`. Returns `INTACT`, or `DAMAGED`
+    followed by a description.
+    """
     try:
         with closing(CommitReader(path, root)) as reader:
             size = reader.meta.page_count * reader.meta.page_bytes

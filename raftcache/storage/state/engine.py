@@ -96,7 +96,9 @@ class StateEngine(Protocol):
         """Closes the database, if it is open, without a commit or a sync. That releases all retained commits."""
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes of the pages that hold records, and their limit or 0 for none. Raises: `StateLost`."""
+        """Returns `(used bytes, limit)`. Only pages that hold records count as used, and a limit of 0 means no limit.
+        Raises: `StateLost`.
+        """
         ...
 
     def replaced_bytes(self) -> int:
@@ -114,12 +116,12 @@ class StateEngine(Protocol):
         ...
 
     def is_fragmented(self) -> bool:
-        """Returns whether so much of the database's file is unused that replacing it by a copy pays."""
+        """Returns whether so much of the database's file is unused that it is worth replacing with a compact copy."""
         ...
 
     def wants_to_close(self) -> bool:
-        """Returns whether the engine would close the idle database to save file descriptors, but may not, because
-        closing it would release a checkpoint that is older than the last commit.
+        """Returns whether a checkpoint keeps the engine from closing the idle database to save file descriptors. That
+        happens if the checkpoint is older than the last commit, because closing would release it.
         """
         ...
 

@@ -12,7 +12,8 @@ from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 
 
 class FileCheck:
-    """One pass over a file that others may write meanwhile, which compares its cached pages with those on the disk.
+    """One pass that compares a file's pages in the page cache with those on the disk. The file may be written
+    meanwhile.
 
     Call `step` until `done` is true, from one thread at a time.
     """

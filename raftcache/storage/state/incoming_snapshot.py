@@ -29,8 +29,8 @@ OnSnapshot = Callable[[SnapshotFile | RaftCacheError], None]
 the event loop. After a `SyncFailed` the process must exit.
 """
 CompleteSnapshot = Callable[[Callable[[BackgroundTask], Checkpoint], OnSnapshot], None]
-"""A function that runs the last checks of a snapshot (its first argument) in the background. It then passes the
-finished file to the callback, or deletes it and passes the error.
+"""A function `complete(check, on_done)` that runs `check`, the last checks of a snapshot, in the background. It then
+passes the finished file to `on_done`. After a failure it deletes the file and passes the error.
 """
 
 

@@ -59,7 +59,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of(records: Records, *, format: str, root: bytes) -> "Checkpoint":
-        """Describes the commit `root`, whose content is `records`, by the position and totals that are stored in it.
+        """Returns the checkpoint of the commit `root`, with the log position and totals read from its `records`.
 
         Raises: `Corruption` if those records are damaged, or the state was not flushed completely.
         """
@@ -117,7 +117,7 @@ class ManifestWriter:
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self.sequence = 0
-        """The sequence number of the last manifest that was read or that a write was begun for."""
+        """The sequence number of the last manifest that was read, or created by `next_manifest`."""
         self.sync_failure: SyncFailed | None = None
         """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
         self._disk = disk
@@ -159,7 +159,10 @@ class ManifestWriter:
 
     @contextmanager
     def _syncing(self) -> Iterator[None]:
-        """Runs the `with` block while no other thread syncs this state, unless a sync has ever failed."""
+        """Runs the `with` block while no other thread syncs this state.
+
+        Raises: `SyncFailed` at once if an earlier sync has failed.
+        """
         with self._lock:
             if self.sync_failure is not None:
                 raise self.sync_failure

@@ -26,7 +26,9 @@ CHUNK_BYTES = 512 << 10
 """The size of one chunk of a snapshot. Each costs a hop to a thread, and about 0.5 ms of the event loop."""
 
 SYNC_EVERY_BYTES = 8 << 20
-"""The bytes between two syncs of a large file. The WAL's fdatasync waits behind them for up to 80 ms at 100 MB/s."""
+"""The bytes written to a large file between two syncs. Each sync can delay the WAL's fdatasync by up to 80 ms at 100
+MB/s.
+"""
 
 HEADER_BYTES_MAX = 64 << 10
 """The largest snapshot header that is accepted from a peer. A real one has about 500 bytes."""

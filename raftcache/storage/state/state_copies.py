@@ -107,8 +107,9 @@ class StateCopies:
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None], bytes_per_second: int = 0) -> None:
         """Copies the replica's database to a temporary file for a backup, in the background.
 
-        The state machine must have been flushed just now. `on_done` receives the copy, or an error message.
-        Unless it is 0, `bytes_per_second` lowers the rate from that of a snapshot, to `COPY_BYTES_PER_SECOND_MIN` at least.
+        The state machine must have been flushed just now. `on_done` receives the copy, or an error message. The copy
+        has the same rate limit as a snapshot. A nonzero `bytes_per_second` lowers that limit, but not below
+        `COPY_BYTES_PER_SECOND_MIN`.
         """
         try:
             self._live.flush()

@@ -102,7 +102,7 @@ class StateStore:
         self._damage = ""
         """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
         self._replaced_at_checkpoint = 0
-        """The engine's `replaced_bytes` when the checkpoint was committed."""
+        """The database's `replaced_bytes()` counter when the checkpoint was committed."""
         self._written_at_sync = 0
         """The value of `_written_bytes` when the last sync of the database began."""
         self._checkpointing = self._swept = False
@@ -239,10 +239,10 @@ class StateStore:
         self.state_copies.close()
 
     def refuse(self, reason: str) -> None:
-        """Closes the database and durably marks it as wrong for `reason`, so that no restart uses it again.
+        """Closes the database and durably marks it as unusable for `reason`, so that no restart opens it again.
 
-        That is for a state whose files are intact, but which differs from that of the other replicas. If the disk is
-        too full for the mark, the manifest is erased instead.
+        Use it when the files are intact, but the state has diverged from the other replicas. If the disk is too full
+        for the mark, the manifest is erased instead.
 
         Raises: `StateLost` if neither is possible; `SyncFailed`, which is fatal.
         """
@@ -295,7 +295,7 @@ class StateStore:
         return self._written_bytes() - self._written_at_sync if self._records is not None else 0
 
     def wants_checkpoint(self) -> bool:
-        """Returns whether the database waits for a checkpoint so that it can be closed while it is idle."""
+        """Returns whether the database is idle, and needs a checkpoint before it can be closed."""
         return self._may_close() and self._live.wants_to_close()
 
     def needs_to_grow(self) -> bool:
@@ -307,7 +307,7 @@ class StateStore:
         return self._records is not None and not self._tasks.readers
 
     def needs_compaction(self) -> bool:
-        """Returns whether so much of the database's file is unused that replacing it by a snapshot of itself pays."""
+        """Returns whether the database's file has enough unused space to be worth replacing by a snapshot of itself."""
         return self._records is not None and self._live.is_fragmented()
 
     def _written_bytes(self) -> int:
@@ -373,7 +373,7 @@ class StateStore:
     def _commit(self, generation: int) -> tuple[CheckpointManifest, RetainedCommit, int]:
         """Commits the flushed state and retains that commit, as the first step of a checkpoint.
 
-        Returns the manifest that will name it, the retained commit, and the engine's `replaced_bytes` at this moment.
+        Returns the new manifest, the retained commit, and the database's current `replaced_bytes()` counter.
         """
         assert self._records is not None, f"{self.directory} has no open state"
         self._live.flush()
@@ -475,9 +475,9 @@ class StateStore:
     def begin_snapshot(self, on_done: OnSnapshot, *, uses_reserve: bool = False) -> None:
         """Copies the checkpoint to a temporary file and verifies the copy, in the background.
 
-        `on_done` receives the snapshot, which it must discard in the end, or an error. `Corruption` means that the
-        checkpoint is probably damaged. One snapshot is made at a time. With `uses_reserve` it may take three quarters
-        of `StateConfig.free_bytes_min`, which is for a copy that frees disk space in the end.
+        `on_done` receives an error or the snapshot, which it must eventually discard. `Corruption` means that the
+        checkpoint is probably damaged. One snapshot is made at a time. `uses_reserve` lets the snapshot take three
+        quarters of `StateConfig.free_bytes_min`; set it for a snapshot that will free disk space.
 
         Raises: `StateLost`.
         """
@@ -499,7 +499,7 @@ class StateStore:
     def replace_by(self, snapshot: SnapshotFile) -> None:
         """Closes the database, and durably makes `snapshot` the replica's database and checkpoint, ready for `open`.
 
-        Raises: `StateLost`, after which `open` finds either of the two; `SyncFailed`, which is fatal.
+        Raises: `StateLost`, after which `open` finds the old or the new database; `SyncFailed`, which is fatal.
         """
         self.close()
         self._verified, self.needs_verification = False, False

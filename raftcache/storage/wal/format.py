@@ -42,7 +42,7 @@ It only increases.
 """
 
 NO_POSITION = WalPosition(0)
-"""The WAL position before the first segment, whose number is 1."""
+"""A WAL position that precedes all real ones, because segment numbers start at 1."""
 
 OFFSET_BITS = 32
 
@@ -163,7 +163,9 @@ class WalBatchHeader:
 
 
 def claimed_size(header: bytes) -> int:
-    """Returns the unverified total bytes that a batch's `header` states, or the size of a header if it is cut short."""
+    """Returns a batch's total bytes according to its unverified `header`, or `BATCH_HEADER_BYTES` if `header` is
+    truncated.
+    """
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
 
@@ -269,7 +271,7 @@ class EntriesRecord:
     previous_term: Term
     """The term of the log entry just before this record's first entry."""
     remnant: bool = False
-    """Whether these moved entries are not part of the log, because they lie behind a gap that damage has left."""
+    """Whether these moved entries are *remnants*: intact entries that disk damage has cut off from the log."""
 
 
 @dataclass(slots=True)
@@ -334,7 +336,9 @@ class OpeningRecord:
 
 @dataclass(slots=True)
 class ReleaseRecord:
-    """A WAL record that lets the segments below `first_segment` be deleted, once it is known to be synced."""
+    """A WAL record that releases the segments below `first_segment`. They may be deleted once this record is known to
+    be synced.
+    """
 
     first_segment: int
 
@@ -344,7 +348,9 @@ class LogEndsRecord:
     """A WAL record with the last term and index of every replica's log, as they were *before* this record's batch."""
 
     encoded: bytes
-    """The log ends, still encoded, because recovery holds all records in memory and only salvage needs these."""
+    """The encoded log ends. They are decoded on demand to save memory: recovery holds all records at once, and only the
+    salvage of a damaged WAL needs the log ends.
+    """
 
     def decoded(self) -> dict[ReplicaId, LogEnd]:
         """Returns the term and index of the last log entry of each replica, by replica id."""

@@ -63,7 +63,7 @@ def hard_state_paths(directory: str) -> tuple[str, str]:
 class LogSummary:
     """The shard and last entry of each replica's log, as of the WAL's last known synced position.
 
-    It is stored in the hard-state files. So if damage to the WAL takes entries, recovery still knows that they existed.
+    It is stored in the hard-state files, so that recovery can detect entries that a damaged WAL has lost.
     """
 
     shards: dict[ReplicaId, ShardId] = field(default_factory=dict)
@@ -71,7 +71,9 @@ class LogSummary:
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     """For each log that has lost entries to damage, the last entry that it may have had."""
     closed: bool = False
-    """Whether the WAL was not being written at this save, so nothing beyond its synced position was acknowledged."""
+    """Whether this summary was saved while the WAL was closed to writes. If so, nothing beyond the synced position was
+    acknowledged.
+    """
 
 
 @dataclass(slots=True)

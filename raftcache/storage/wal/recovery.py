@@ -93,7 +93,9 @@ class ScannedSegment:
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
     """The header and records of every batch with a valid checksum, by offset, even behind an invalid one."""
     damaged: set[int]
-    """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
+    """The offsets of the damaged batches that directly follow a valid batch. A damaged batch was written completely,
+    but is invalid now.
+    """
     blank: bool
     """Whether the file has only zeros after its header, so it was preallocated and never used."""
     whole: bool
@@ -119,7 +121,7 @@ class RecoveredWal:
     segments: dict[int, Segment] = field(default_factory=dict)
     """The segments that the WAL consists of, by number and oldest first."""
     dead: list[Segment] = field(default_factory=list)
-    """The segments to delete: those behind the recovered end, and those older than any needed record."""
+    """The segments to delete: those after the recovered end, and those older than any needed record."""
     spare: Segment | None = None
     """An unused segment that the previous run preallocated, or None."""
     end: WalPosition = NO_POSITION
@@ -134,9 +136,9 @@ class RecoveredWal:
     suspects: set[int] = field(default_factory=set)
     """The numbers of the segments that may hold entries which could not be read."""
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
-    """For each log that has lost entries, the term and index up to which it may have reached."""
+    """For each log that has lost entries, an upper bound on the term and index of its last entry before the loss."""
     remnants: dict[ReplicaId, list[ReplicaLog]] = field(default_factory=dict)
-    """For each log that has lost entries, the runs of intact entries behind its gaps."""
+    """For each log that has lost entries, the sequences of intact entries that follow its gaps."""
     tail_lost: bool = False
     """Whether damage may have destroyed batches beyond `end`."""
 
@@ -395,7 +397,9 @@ class _Replay:
                 assert_never(record)
 
     def _entries(self, record: EntriesRecord, segment: int) -> None:
-        """Appends the entries of `record` to their log or, if they are moved, points the log at their new location."""
+        """Appends the entries of `record` to their log. If they are copies from an older segment (`record.moved`), it
+        points the log at their new location instead.
+        """
         log = self._recovered.logs[record.replica]
         if record.moved:
             log.restore_moved(

@@ -379,9 +379,10 @@ class ReplicaLog:
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Initializes the log from the `state` in an opening record.
+        """Initializes the log during recovery, from the `state` in the opening record of a WAL segment.
 
-        Its entries lie in older segments, and get placeholders. Later records must either drop them or supply a copy.
+        The log's entries lie in older segments, and get placeholders. Later records must either drop these entries or
+        supply a copy.
         """
         self._reset(state.start_index, state.start_term, entries=state.last_index - state.start_index)
         self.recorded_snapshot = state.snapshot
@@ -420,7 +421,7 @@ class ReplicaLog:
     # --- Inside --------------------------------------------------------------------------------------------------------
 
     def _reset(self, index: Index, term: Term, *, entries: int) -> None:
-        """Restarts the log after `index` and `term`, with placeholders for the `entries` that recovery must find."""
+        """Restarts the log after `index` and `term`. `entries` is the number of placeholders for recovery to fill in."""
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
@@ -542,9 +543,9 @@ class EntryCache:
         self.read_failed = False
         """Whether some log may have an unreadable entry. While it is false, nobody needs to check each log."""
         self._queue: deque[tuple[ReplicaLog, Index]] = deque()
-        """The log and last index of each append, oldest first.
+        """The `(log, last index)` of each append, oldest first.
 
-        Items of entries that a log has already dropped are harmless.
+        A pair may refer to entries that its log has already dropped, which is harmless.
         """
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:

@@ -157,9 +157,9 @@ class _Salvage:
         self._shards = dict(self._summary.shards)
         self._trees: dict[ReplicaId, _EntryTree] = {}
         self._ends: dict[ReplicaId, LogEnd] = {}
-        """The last stated end (term and index) of the log of each existing replica."""
+        """The term and index at which each existing replica's log ends, according to the records read so far."""
         self._certain: set[ReplicaId] = set()
-        """The replicas whose log end was stated after the last gap, and is therefore reliable."""
+        """The replicas whose entry in `_ends` is reliable, because it was recorded after the last gap in the WAL."""
         self._recovered = RecoveredWal(salvaged=True)
 
     def run(self) -> RecoveredWal:
@@ -214,7 +214,7 @@ class _Salvage:
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
     def _advance_to(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
-        """Advances to the valid `batch`, and records any gap before it. Returns False if it is behind a torn tail."""
+        """Advances to the valid `batch`, and records any gap before it. Returns False if it follows a torn tail."""
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
         opening = found.opening if batch.offset == SEGMENT_HEADER_BYTES else None
@@ -373,8 +373,8 @@ def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
 
 
 def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Returns whether the WAL provably had no batch after `end`: its last sector has data up to there, and only zeros
-    follow.
+    """Returns whether the WAL provably had no batch after `end`. The proof is that the sector with `end` has data just
+    before that position, and that only zeros follow.
     """
     number, offset = unpack_position(end)
     found = scanned.get(number)

@@ -76,7 +76,9 @@ class SegmentCheck:
         self._offset = SEGMENT_HEADER_BYTES
 
     def _check_batches(self, file: DiskFile, bytes_max: int) -> None:
-        """Advances past about `bytes_max` of valid, chained batches. It sets `damage` if the first is not one."""
+        """Verifies about `bytes_max` of batches, and stops at one that is invalid or does not link to its predecessor.
+        It sets `damage` only if that is the first batch of this call.
+        """
         base = self._offset
         wanted = max(bytes_max, claimed_size(file.pread(BATCH_HEADER_BYTES, base)))
         content = file.pread(min(wanted, self._end - base), base)

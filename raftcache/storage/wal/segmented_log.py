@@ -47,8 +47,8 @@ can be freed.
 LARGE_SYNC_BYTES = 64 << 10
 """While the recent syncs average at least this many bytes, a new segment is allocated but not filled with zeros.
 
-Filling saves each sync about 0.1 ms, and writes the whole log twice. Here the two cost about the same: 64 KiB of zeros
-take 0.1 ms of CPU time, and as long on a disk of 600 MB/s.
+Zero-filling saves each sync about 0.1 ms, but writes the whole log twice. This size is the break-even point: writing 64
+KiB of zeros takes 0.1 ms of CPU time, and as long on a disk of 600 MB/s.
 """
 
 SMALL_SEGMENTS = 8
@@ -79,7 +79,7 @@ class WalStats:
     """The WAL's counters since the node started. `entries` counts Raft entries, not commands."""
 
     fdatasyncs: int = 0
-    """The syncs that made batches durable, without those of the hard state and of new segments."""
+    """The number of syncs that made batches durable. Syncs of the hard state and of new segments are not counted."""
     batches: int = 0
     entries: int = 0
     bytes: int = 0
@@ -129,8 +129,8 @@ class SegmentedLog:
         self.synced = recovered.end
         """The position up to which the log is on disk. Recovery syncs everything that it reads."""
         self.durable_watermark = NO_POSITION
-        """The highest synced position that is itself recorded on disk: in a synced batch, or by the owner in the
-        hard-state files.
+        """The highest value of `synced` that is itself recorded on disk, either in a synced batch or in the hard-state
+        files that the `Wal` writes.
         """
         self._disk = disk
         self._directory = directory
@@ -229,11 +229,11 @@ class SegmentedLog:
             free -= size
 
     def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
-        """Writes one batch without syncing it, and returns the number of its segment and its offset there.
+        """Writes one batch without syncing it, and returns `(segment number, offset in the segment)`.
 
-        `reserve` is the bytes to keep free at the segment's end, for records that free disk space. The caller must have
-        called `reserve_space`, unless `reserve` is 0. The batch may then use those last bytes, and the call may raise
-        `StorageFull`.
+        `reserve` is the bytes to keep free at the segment's end, for records that free disk space. The caller must
+        normally call `reserve_space` first. With `reserve=0` it need not: the batch may use the segment's last bytes,
+        and the call may raise `StorageFull`.
         """
         size = builder.padded_size()
         assert self.current is not None, "the log has not begun"
@@ -246,8 +246,8 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Switches to a spare, if there is one, unless the log is already past the segment `number`. Returns whether
-        the log now writes to a later segment.
+        """Stops writing to the segment `number` by switching to a spare. It does nothing if there is no spare, or if
+        the log is already past that segment. Returns whether the log now writes to a later segment.
         """
         if self.end >> OFFSET_BITS <= number and self.spares:
             self._switch_segment()
@@ -270,8 +270,8 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare if there is none, or if the log is `full`, because only a new segment shows that the disk has
-        space again. It may run in a thread.
+        """Creates a spare if there is none. It also creates one while `full` is set, because only a successful
+        allocation shows that the disk has space again. It may run in a thread.
 
         Raises: `StorageFull`, and sets `full`.
         """

@@ -64,22 +64,22 @@ from raftcache.storage.wal.segmented_log import SegmentedLog, WalConfig, WalStat
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
 MOVE_BYTES_MAX = 1 << 20
-"""The most bytes of entries that one call rewrites out of an old segment.
+"""The most bytes of entries that are moved out of an old segment in one step.
 
-It takes the event loop a few milliseconds.
+Such a step blocks the event loop for a few milliseconds.
 """
 
 MOVED_BATCH_BYTES_MAX = 16 << 10
-"""The largest batch of rewritten entries.
+"""The maximum size of a batch of entries that are moved out of an old segment.
 
 One flipped bit loses a whole batch, so with large batches two damaged nodes would more often lose the same entries.
 """
 
 ENDS_SPACING = 2
-"""A `LogEndsRecord` is due when the records since the last one take this many times its size.
+"""A `LogEndsRecord` of N bytes is written after every `ENDS_SPACING` * N bytes of other records.
 
-That is every second small batch with five replicas, and every batch under load. Only damage after the last such record
-leaves the ends of the logs in doubt.
+With five replicas, every second small batch gets one; under load, every batch does. Only damage after the last such
+record leaves the ends of the logs in doubt.
 """
 
 UNKNOWN_END = 1 << 62
@@ -110,8 +110,8 @@ class ReplicaWrite:
 
 
 _Change = SnapshotMeta | tuple[Index, Term] | tuple[Sequence[LogEntry], int, bool]
-"""The effect of one WAL record on a log: a snapshot, a compaction to `(index, term)`, or `(entries, offset in the
-batch, moved)`.
+"""The effect of one WAL record on a log: a snapshot, a compaction to `(index, term)`, or written entries as `(entries,
+offset in the batch, whether they were moved from an old segment)`.
 """
 
 
@@ -124,10 +124,11 @@ class _PendingBatch:
 
 
 class Wal:
-    """Stores the Raft logs, terms and votes of all replicas of a node. The logs share files called *segments*.
+    """Stores the Raft logs, terms and votes of all replicas of a node. The logs share files called *segments*. A
+    *spare* is a preallocated, empty segment. An entry is *live* while a log still holds it.
 
-    A log that damage has shortened has a *floor*: the term and index that it may have reached before. Its *remnants*
-    are the runs of intact entries behind the damage.
+    A log that has lost entries to disk damage has a *floor*: the term and index of the last entry that it may have had.
+    Its *remnants* are the runs of intact entries after the damaged ones.
     """
 
     def __init__(
@@ -161,7 +162,7 @@ class Wal:
         self._damaged_through = recovered.number_max if recovered.salvaged else 0
         """The number of the newest damaged segment, or 0. All segments up to it must be evacuated and deleted."""
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
-        """The encoded last term and index of each log, so that a `LogEndsRecord` costs only one join."""
+        """The last term and index of each log, already encoded, so that a `LogEndsRecord` only concatenates them."""
         self._bytes_since_ends = 0
         self._tail = SegmentedLog(
             disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal, opening=self._opening
@@ -309,8 +310,8 @@ class Wal:
         return self._tail.full
 
     def retained_by(self) -> ReplicaId | None:
-        """Returns the replica with the largest log among those that keep the oldest segment from being deleted, or
-        None. Compacting its log frees disk space.
+        """Returns the replica whose log keeps the oldest segment from being deleted, or None. If several do, it picks
+        the largest log. Compacting that log frees disk space.
         """
         held = [
             (oldest, -log.data_bytes, log.replica) for log in self._logs.values() if (oldest := log.oldest_segment())
@@ -391,11 +392,10 @@ class Wal:
 
     def mark_synced(self, *, anyway: bool = False) -> None:
         """Syncs, records the synced position in the hard-state files, and saves each replica's last known commit index.
-
         Call it when the node is idle.
 
-        Recovery can then tell damage to the last batch from an unfinished write. It skips what is already recorded,
-        unless `anyway` is set to measure the disk's latency.
+        With that position, recovery can distinguish a damaged last batch from an unfinished write. Unchanged values are
+        not saved again. `anyway` forces a save, which serves to measure the disk's latency.
         """
         self.sync()
         if anyway or self._tail.durable_watermark < self._tail.synced:
@@ -526,9 +526,10 @@ class Wal:
 
     @property
     def wants_spare(self) -> bool:
-        """Whether there is no preallocated spare segment, or the log is `full` and another would show that it has space.
+        """Whether the caller should run `preallocate`, preferably in a thread.
 
-        The caller should then run `preallocate`, preferably in a thread.
+        That is so when there is no spare, and while the WAL is `full`: a successful allocation shows that the disk has
+        space again.
         """
         return not self._tail.spares or self._tail.full
 
@@ -567,10 +568,10 @@ class Wal:
             self._tail.delete_suspects()
 
     def relocate_oldest(self, *, eagerly: bool = False) -> None:
-        """Rewrites up to `MOVE_BYTES_MAX` of live entries from the oldest segment to the end of the WAL, so that it can
-        be deleted.
+        """Moves up to `MOVE_BYTES_MAX` of live entries from the oldest segment to the end of the WAL, so that the
+        segment can be deleted.
 
-        It does so only if little of the WAL is live and, unless `eagerly` is set, the WAL is large.
+        It does so only if the WAL is large and little of it is live. With `eagerly`, the WAL need not be large.
         """
         held = sum(segment.size for segment in self._tail.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
@@ -644,8 +645,8 @@ class Wal:
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
         """Updates the end of `log` for later `LogEndsRecord`s.
 
-        With `in_summary` the next sync also saves it in the hard-state files. A new log or an installed snapshot needs
-        that, so that a lost tail cannot hide it or its term.
+        With `in_summary`, the next sync also saves the end in the hard-state files. Use that for a new log or an
+        installed snapshot: recovery must know of it and its term even if the WAL's tail is lost.
         """
         self._ends[log.replica] = encode_end(log.replica, log.end())
         if in_summary:
