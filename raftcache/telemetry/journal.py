@@ -27,11 +27,11 @@ UNMERGED_MAX = 16
 cluster shard by shard.
 """
 AGGREGATES_MAX = 32
-"""The most merged events that a journal starts in one second, one for each name and reason. Beyond it, events of one
-name are merged whatever their reasons.
+"""Within one second, a journal merges events separately for at most this many pairs of name and reason. Further events
+are merged by name alone.
 """
 SHARDS_MAX = 2_048
-"""The most shards that an aggregated event lists, which take up to 12 KiB."""
+"""The most shard ids that an aggregated event lists. That many take up to 12 KiB."""
 FIELD_CHARACTERS_MAX = 500
 
 UNJOURNALED_EVENTS = frozenset({"leader_changed", "replica_opened", "peer_disconnected", "library_log"})

@@ -140,7 +140,9 @@ class EventLogger:
             root.setLevel(level_before)
 
     def _drop_or_stamp(self, _logger: object, _method: str, fields: Fields) -> Fields:
-        """Drops a rate-limited event, and gives any other its timestamp and the counts of suppressed and lost lines."""
+        """Drops an event that exceeds the rate limit. Otherwise it adds the timestamp, and the counts of suppressed and
+        lost lines.
+        """
         always = fields.pop("_always", False)
         if not always:
             suppressed = self._repeats.admit(fields)
@@ -166,8 +168,8 @@ class _RepeatLimiter:
         self._windows: dict[tuple[object, ...], list[int]] = {}
 
     def admit(self, fields: Mapping[str, object]) -> int | None:
-        """Counts an event. Returns None if it must be suppressed, and otherwise how many like it were suppressed since
-        the last one that was written.
+        """Counts an event, and returns None if it must be suppressed. Otherwise it returns the number of repeats that
+        were suppressed since the event was last logged.
         """
         key = (fields["event"], *(str(fields[name]) for name in _IDENTIFYING_FIELDS if name in fields))
         now_ns = self._monotonic_ns()

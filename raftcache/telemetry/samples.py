@@ -54,7 +54,9 @@ class PeerSample:
 
 @dataclass(slots=True)
 class NamespaceSample:
-    """One node's part of the metrics of a namespace at a scrape, and the namespace's quota, where 0 means none."""
+    """One node's share of a namespace's metrics at a scrape. `bytes_max` and `keys_max` are the namespace's quota; 0
+    means no limit.
+    """
 
     used_bytes: int = 0
     keys: int = 0
