@@ -20,7 +20,7 @@ from raftcache.raft.messages import SECTION, AppendEntries, InstallSnapshot, Mes
 from raftcache.raft.ready import data_bytes_of
 
 Payload = bytes | memoryview
-"""The bytes of a frame to decode. Nothing that is decoded refers to them."""
+"""The bytes of a frame to decode. Decoded messages keep no reference to this buffer."""
 
 COPIED_BYTES_MAX: Final = 32 << 10
 """The most entry data that is copied into an encoded AppendEntries. Up to this size, copying is faster than keeping
@@ -29,7 +29,7 @@ separate buffers.
 
 _VERSION: Final = bytes([SECTION.version])
 _LENGTH: Final = struct.Struct(">BI")
-"""How MessagePack begins a long value: its type, `_ARRAY` or `_BYTES`, and its length."""
+"""The MessagePack header of a long value: its type (`_ARRAY` or `_BYTES`) and its length."""
 _ARRAY: Final = 0xDD
 _BYTES: Final = 0xC6
 SECTION_HEAD_BYTES: Final = len(_VERSION) + _LENGTH.size

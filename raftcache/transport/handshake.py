@@ -45,7 +45,7 @@ ANY_NODE = NodeId(0)
 """The value of `Hello.target` when the dialer knows only an address, and accepts any node there."""
 
 HOST_BYTES_MAX = 255
-"""RFC 1035 §2.3.4: a domain name is at most 255 octets."""
+"""The maximum length of a host name. A domain name has at most 255 octets (RFC 1035 §2.3.4)."""
 EXPLANATION_BYTES_MAX = 1024
 
 Address = tuple[str, int]
@@ -88,7 +88,7 @@ class HelloRefusalReason(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class PeerIdentity:
-    """What a node says about itself in the handshake. It wants to be dialed at `address`."""
+    """A node's description of itself in the handshake. `address` is the host and port at which peers should dial it."""
 
     cluster: Unsigned[ClusterId]
     """The node's cluster id, or `NO_CLUSTER` until it belongs to a cluster."""
@@ -134,8 +134,8 @@ class HelloRefusal:
     reason: HelloRefusalReason
     explanation: str
     last_seen: BootPosition = NEVER_SEEN
-    """The boot id and disk position at which the acceptor last saw the dialer, if the reason concerns copies. From it
-    the dialer can tell whether it is a stale copy itself.
+    """The boot id and disk position at which the acceptor last saw the dialer. It is set only if the refusal concerns a
+    copied data directory. The dialer uses it to tell whether its own directory is the stale copy.
     """
 
     def as_error(self) -> RaftCacheError:

@@ -54,8 +54,8 @@ RESPONSE_BYTES_WAITING_FACTOR = 4
 are dropped, so that the connection, which also carries Raft messages, keeps working.
 """
 SMALL_RESPONSE_BYTES = 16 << 10
-"""A response up to this size is queued even beyond the limit for unsent responses. It may be the outcome of a write,
-and the limit on requests in flight bounds how many there are.
+"""A response up to this size is queued even beyond the limit for unsent responses, because it may report the outcome of
+a write. The limit on requests in flight bounds the number of such responses.
 """
 LISTEN_BACKLOG = 128
 TLS_HANDSHAKES_MAX = 16
@@ -232,7 +232,9 @@ class InboundConnection:
         self._handshake_rounds = 0
         """The housekeeping rounds that have passed without a handshake. Bytes that trickle in do not reset it."""
         self._bytes_sent = 0
-        """The bytes sent as of the last housekeeping round. They tell a slow reader from one that does not read."""
+        """The bytes sent as of the last housekeeping round. If more were sent since, the peer is still reading, however
+        slowly.
+        """
         self.connection = PeerConnection(
             self,
             self._outbox,
@@ -442,8 +444,8 @@ class InboundConnection:
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
     def say_goodbye(self) -> None:
-        """Begins a graceful shutdown: requests received so far still get their responses, and later ones are ignored. A
-        connection without a handshake, or with a snapshot, is closed at once.
+        """Begins a graceful shutdown: requests received so far still get their responses, and later ones are ignored.
+        The connection is closed at once if its handshake is incomplete or it carries a snapshot.
         """
         if self.node is None or self._snapshot is not None:
             self.connection.close()

@@ -74,8 +74,8 @@ class PeerSettings:
     """The time for name resolution, TCP (one SYN retransmission takes 1 s), TLS and the handshake together."""
     backoff_min_ms: int = 50
     backoff_max_ms: int = 1000
-    """The longest pause between two dials. It equals an election timeout, so a node that comes back is connected before
-    it is missed twice.
+    """The longest pause between two dials. It equals an election timeout, so a node that comes back is reconnected
+    before a second timeout passes.
     """
     ping_interval_ms: int = 500
     idle_timeout_ms: int = 3000
@@ -89,8 +89,8 @@ class PeerSettings:
     requests.
     """
     links_max: int = 1024
-    """The most inbound links of members that do not count towards `accepted_max`. Every node has a link to every other,
-    so this bounds the nodes of a cluster.
+    """Up to this many inbound links of members are exempt from `accepted_max`. Every node has a link to every other, so
+    this bounds the number of nodes in a cluster.
     """
     snapshots_in_max: int = 2
     snapshot_stall_ms: int = 30_000
@@ -98,7 +98,7 @@ class PeerSettings:
     snapshot_verify_ms: int = 600_000
     """The time that the receiver of a snapshot may take after the last byte, to verify it, sync it and respond."""
     node_names: tuple[str, ...] = ()
-    """The patterns of `tls.node_names`, of which a peer's certificate must match one. If there are none, any name passes."""
+    """The patterns of `tls.node_names`. A peer's certificate must match one of them, if there are any."""
 
     def __post_init__(self) -> None:
         assert self.ping_interval_ms * 3 <= self.idle_timeout_ms, (
@@ -154,7 +154,8 @@ class PeerHandler(Protocol):
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
         """Tells the handler that this node seems to run on a stale copy of its data directory. The peer `by` has seen
-        it further along, under `boot_id`; 0 means that another process with this node's id is connected to `by` now.
+        this node at a later disk position, under `boot_id`. A `boot_id` of 0 means that another process with this
+        node's id is connected to `by` now.
 
         The process must end before it votes or acknowledges anything, unless it works with a majority of the cluster.
         In that case `by` is the copy.
@@ -227,8 +228,8 @@ class LocalNode:
     clock: Clock
     random: random_module.Random
     incarnations: dict[NodeId, int]
-    """The highest incarnation seen of each node of this cluster. The dict is updated in place, so that its owner can
-    save it.
+    """The highest incarnation (number of starts) seen of each node of this cluster. The dict is updated in place, so
+    that its owner can save it.
     Invariant: values only grow.
     """
     last_seen: dict[NodeId, BootPosition]
@@ -250,7 +251,7 @@ class LocalNode:
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
     harmless_refusals: set[NodeId] = field(default_factory=set)
-    """The nodes in `refusals` with which nothing is wrong: they wanted another node, or this node was busy."""
+    """The nodes in `refusals` that are not at fault: they meant to dial another node, or this node was busy."""
     boot_ids: OwnBootIds | None = None
     """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
     refuses links until then.
@@ -358,8 +359,9 @@ class LocalNode:
         """Returns a refusal if another process with the same node id as `theirs` has an open link to this node;
         otherwise None. Two live processes with one id run on copies of one data directory.
 
-        A host that lost power leaves an open connection behind. So the refusal is `BUSY` until the older link either
-        sends more bytes (`DUPLICATE_NODE`) or has missed its pings (no refusal).
+        The older link may be dead, because a host that loses power leaves its connection open. So the refusal is `BUSY`
+        at first. If the older link sends more bytes, the refusal becomes `DUPLICATE_NODE`. If that link misses its
+        pings, there is no refusal.
         """
         node, link = theirs.node, self.inbound_links.get(theirs.node)
         if link is None or link.boot_id in (0, theirs.boot_position[0]) or NEVER_SEEN == theirs.boot_position:
@@ -425,7 +427,7 @@ class LocalNode:
         self.identity = replace(self.identity, address=address)
 
     def flush(self) -> None:
-        """Writes the frames of all `dirty` connections. What a socket does not take now follows when it has drained."""
+        """Writes the frames of all `dirty` connections. If a socket is full, the rest is written once it has drained."""
         dirty, self.dirty = self.dirty, []
         for flushable in dirty:
             flushable.flush()

@@ -36,8 +36,8 @@ from raftcache.transport.outbound import LinkState, OutboundLink
 from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, RateLimit, SnapshotSource
 
 ONE_SHOT_LINKS_MAX = 64
-"""The most requests by address in flight at once. `init` calls each first member this way, and a joining node each
-seed.
+"""The most requests in flight that are sent to an address instead of a node id. `init` sends such a request to each
+initial member, and a joining node sends one to each seed.
 """
 
 
@@ -191,10 +191,11 @@ class PeerNetwork:
         return link is not None and (link.address_taken or link.bootstrap_only)
 
     def refusals(self) -> dict[NodeId, str]:
-        """Returns the nodes whose last handshake this node refused, each with the reason.
+        """Returns the nodes whose last handshake this node refused, each with the reason. It leaves out:
 
-        It leaves out harmless refusals, and nodes that have an open link, because for them only an impostor was
-        refused. It also leaves out this node, which dials itself when it has taken over the address of a dead node.
+        - harmless refusals;
+        - nodes that have an open link, because the refused handshake then came from an impostor;
+        - this node, which dials itself when it has taken over the address of a dead node.
         """
         fine = {*self._local.inbound_links, *self._local.harmless_refusals, self._local.identity.node}
         return {node: why for node, why in self._local.refusals.items() if node not in fine}

@@ -61,8 +61,8 @@ from raftcache.transport.requests import (
 )
 
 DUPLICATE_NODE_IDLE_TIMEOUTS = 3
-"""For how many idle timeouts (9 s by default) a peer may refuse this node as a duplicate before this node believes it.
-Until then, the peer may only have a dead connection from this node's previous process.
+"""This node concludes that another process has its id once a peer has refused it as a duplicate for this many idle
+timeouts (9 s by default). Until then, the cause may be a dead connection from this node's previous process.
 """
 PING = struct.Struct("<Q")
 """The payload of PING and PONG frames: the monotonic time of the ping's sender, in nanoseconds."""
@@ -438,8 +438,8 @@ class OutboundLink:
         self._establish(connection, reply)
 
     def _on_duplicate_node(self, explanation: str) -> None:
-        """Handles the peer's refusal that another process has this node's id. If such refusals persist, it reports this
-        node as a stale copy, because the peer would have forgotten a dead process by then.
+        """Handles a handshake that the peer refused because another process has this node's id. If such refusals
+        persist, that process must be alive, so this node is reported as a stale copy.
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns

@@ -62,7 +62,7 @@ class ResponseStatus(IntEnum):
 
 
 _STATUSES = list(ResponseStatus)
-"""Each status at the index of its value. Calling the enumeration instead would run interpreted code."""
+"""The statuses, indexed by value. A lookup is faster than `ResponseStatus(value)`, which runs interpreted code."""
 
 
 def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame:
@@ -253,8 +253,8 @@ class InFlightRequests:
                 request.on_reply(refusal or Unavailable(f"{self._peer} is not reachable: {why}"))
 
     def fail_unsendable(self, *, frame_bytes_max: int, allowed_rpcs: frozenset[int] | None) -> None:
-        """Fails the unsent requests that the peer cannot accept, as its handshake has just shown: those larger than
-        `frame_bytes_max`, and, if `allowed_rpcs` is given, those not in it.
+        """Fails the unsent requests that break the limits from the peer's handshake. A request must fit into
+        `frame_bytes_max`, and its RPC must be in `allowed_rpcs`, unless that is None.
         """
         for number, request in list(self._waiting.items()):
             error: RaftCacheError

@@ -288,8 +288,8 @@ class SnapshotReceiver:
 
 
 CONNECT_FAILURE_MEMORY_NS = 15_000_000_000
-"""For how long a snapshot connection that got no reply marks its node as dropping connections. While a follower needs a
-snapshot, Raft retries far more often.
+"""How long a peer counts as dropping connections after a snapshot connection to it got no reply. Raft retries far more
+often than this while a follower needs a snapshot.
 """
 
 
