@@ -35,28 +35,30 @@ T = TypeVar("T")
 
 _NARROW_IDS: Final[dict[object, object]] = {Slot: U16, ShardId: U32, UserId: U32}
 _TAG_ATTRIBUTE: Final = "format_tag"
-"""The attribute that each tagged class gets, because msgspec tells the members of a union apart by it."""
+"""The name of the class attribute that holds a class's tag. msgspec uses it to tell the members of a union apart."""
 
 
 class _ClassLayout:
-    """How a dataclass is built from the `Struct` that was derived from it."""
+    """Describes how to rebuild a dataclass instance from the msgspec `Struct` generated for its class."""
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
         self.check_fields: Any = getattr(kind, "check_fields", None)
         self.struct: Any = None
         self.has_declared_structs = False
-        """Whether a field holds a `Struct` that was not derived. msgspec checks such a value only when decoding it."""
+        """Whether a field holds a hand-written `Struct`. msgspec validates such a value only when decoding it."""
         self.nested: list[tuple[int, object, object]] = []
-        """For each encoded field that holds dataclasses: its position, and its default both as `Struct`s and as
-        dataclasses. A field that equals the default shares that object instead of being built again.
+        """`(position, default as Struct, default as dataclass)` for each encoded field that holds dataclasses. If a
+        decoded field equals its default, the default object is reused.
         """
         self.local: list[tuple[int, object]] = []
         """The position and the default of each `Local` field that comes before an encoded one."""
 
 
 class DataclassFormat(Generic[T]):
-    """Encodes and decodes instances of the dataclasses `kinds`, by tag. `what` names a value in error messages."""
+    """Encodes and decodes dataclass instances, through a msgspec `Struct` that it derives from each class. `kinds` maps
+    the tags in the encoding to the dataclasses. `what` names a value in error messages.
+    """
 
     def __init__(self, what: str, kinds: Mapping[int, type]) -> None:
         self._what = what
@@ -163,7 +165,7 @@ class DataclassFormat(Generic[T]):
 
 
 def _structs_in(derived: Any) -> list[Any]:
-    """Returns the `Struct` classes that the type `derived` names."""
+    """Returns the `Struct` classes that occur in the type `derived`, such as `A` and `B` in `list[A | B]`."""
     if hasattr(derived, "__struct_fields__"):
         return [derived]
     return [struct for member in get_args(derived) for struct in _structs_in(member)]

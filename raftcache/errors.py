@@ -439,9 +439,11 @@ def error_from_reason(
 ) -> RaftCacheError:
     """Rebuilds an error that was received over the network, or stored as a `Failure`.
 
-    An unknown case, of a newer release, gives the class of its reason. An unknown reason is put before the message, and
-    gives `Unavailable` if the error is `definite`, `OutcomeUnknown` if it is not, and a plain `RaftCacheError` if the
-    caller does not say.
+    `reason` and `metadata["case"]` select the class. If the case is unknown, as one from a newer release may be, the
+    reason alone selects it.
+
+    An unknown reason is put before the message. The class then depends on `definite`: `Unavailable` for True,
+    `OutcomeUnknown` for False, and a plain `RaftCacheError` for None.
     """
     cls = _CLASSES.get((reason, (metadata or {}).get("case", ""))) or _CLASSES.get((reason, ""))
     if cls is None:

@@ -10,7 +10,7 @@ ItemT = TypeVar("ItemT")
 
 
 class FairQueue(Generic[ItemT]):
-    """A set of items in the order of their arrival, each of which belongs to a named group."""
+    """A queue of distinct items in named groups. The groups take turns, and each yields its oldest item first."""
 
     def __init__(self) -> None:
         self.groups: dict[str, dict[ItemT, None]] = {}

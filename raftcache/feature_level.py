@@ -33,6 +33,6 @@ NEWEST: int = 1
 up a next level.
 """
 FIRST_RELEASES: Final = {1: "0.5.0"}
-"""The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes that are older than the
-release of level `BASE`, so a release that changes a format puts its own number there.
+"""The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes older than
+`FIRST_RELEASES[BASE]`, so a release that changes a format sets that entry to its own version.
 """

@@ -35,7 +35,7 @@ U8 = Annotated[int, Meta(ge=0, lt=1 << 8)]
 U16 = Annotated[int, Meta(ge=0, lt=1 << 16)]
 U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
 U64 = Annotated[int, Meta(ge=0)]
-"""MessagePack itself sets the upper limit, which msgspec cannot express."""
+"""An unsigned 64-bit integer. MessagePack itself sets the upper limit, which msgspec cannot express."""
 I64 = Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Unsigned = Annotated[IdT, Meta(ge=0)]
 """An id or a position with the range of `U64`, such as `Unsigned[Index]`."""
@@ -47,7 +47,7 @@ Local = Annotated[T, LOCAL]
 """A field that `DataclassFormat` leaves out, such as `Local[bytes]`."""
 
 _DECODE_ERRORS = (ValueError, RecursionError, MemoryError)
-"""What msgspec raises. A few bytes can announce endless nesting, or billions of items."""
+"""The errors that msgspec raises for malformed input. A few bytes can declare endless nesting, or billions of items."""
 
 
 class Packed(Struct, array_like=True, forbid_unknown_fields=True):

@@ -25,8 +25,8 @@ TURN_BUDGET_NS = 10 * NS_PER_MS
 overrun by one step. Together they stay below 100 ms, which is one Raft tick.
 """
 ANONYMOUS_BUDGET_NS = 2 * NS_PER_MS
-"""The time that a server spends in one event-loop iteration on all connections that have not signed in. It is separate
-from the time for the others, who therefore never wait behind them.
+"""The time that a server spends in one event-loop iteration on all connections that have not signed in. Signed-in
+connections have a separate budget, so they never wait behind anonymous ones.
 """
 
 

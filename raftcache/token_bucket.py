@@ -4,7 +4,9 @@ from raftcache.clock import NS_PER_SECOND
 
 
 class TokenBucket:
-    """Holds up to `burst` tokens, and gains `per_second`. It starts full, and its user subtracts from `tokens`."""
+    """A rate limiter that holds up to `burst` tokens, and gains `per_second` tokens each second. It starts full. The
+    caller spends tokens by subtracting from `tokens`.
+    """
 
     def __init__(self, *, burst: int, per_second: int) -> None:
         self.tokens = float(burst)
