@@ -15,6 +15,8 @@ from deploy.monitoring.alerts import ALERTS
 from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
 from raftcache.config.load import load
+from raftcache.config.ports import tls_of
+from raftcache.config.settings import Config
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
@@ -72,6 +74,17 @@ def of_kind(objects: list[Manifest], *kinds: str) -> list[Manifest]:
 
 def pod_templates(objects: list[Manifest], *kinds: str) -> list[Manifest]:
     return [each["spec"]["template"] for each in of_kind(objects, *kinds)]
+
+
+def node_config(objects: list[Manifest]) -> Config:
+    """Returns the settings with which the nodes of a release start."""
+    (pod,) = pod_templates(objects, "StatefulSet")
+    (server,) = pod["spec"]["containers"]
+    options = [each.replace("$(POD)", "x").removeprefix("--").split("=", 1) for each in server["args"][1:]]
+    flags = [
+        value.split("=", 1) if name == "set" else (FLAGS[name.replace("-", "_")], value) for name, value in options
+    ]
+    return load(flags=dict(flags))
 
 
 def test_the_chart_and_its_guide_have_the_version_of_the_release() -> None:
@@ -142,14 +155,21 @@ def test_pods_are_secure_by_default_and_stop_in_order() -> None:
     (pods,), (budget,) = of_kind(objects, "StatefulSet"), of_kind(objects, "PodDisruptionBudget")
     pod = pods["spec"]["template"]["spec"]
     (server,) = pod["containers"]
-    options = [each.replace("$(POD)", "x").removeprefix("--").split("=", 1) for each in server["args"][1:]]
-    flags = [value.split("=") if name == "set" else (FLAGS[name.replace("-", "_")], value) for name, value in options]
-    config = load(flags=dict(flags))
+    config = node_config(objects)
     assert (True, False) == (config.auth.required, config.tls.insecure)
     assert not any("subPath" in mount for mount in server["volumeMounts"])
     _, seconds = server["lifecycle"]["preStop"]["exec"]["command"]
     assert int(seconds) + STOP_SECONDS < pod["terminationGracePeriodSeconds"]
     assert {"maxUnavailable": 1, "selector": pods["spec"]["selector"]} == budget["spec"]
+
+
+@pytest.mark.deploy
+def test_tls_settings_for_clients_leave_peers_and_probes_alone() -> None:
+    """The clients' authority cannot certify a node, and the kubelet needs no certificate."""
+    tls = node_config(render({"settings": {"tls": {"ca": "/clients.crt", "client_auth": "required"}}})).tls
+    client, peer, admin = (tls_of(tls, port) for port in ("client", "peer", "admin"))
+    assert ("/clients.crt", "required") == (client.ca, client.client_auth)
+    assert ("/etc/raftcache/ca.crt", "off") == (peer.ca, admin.client_auth)
 
 
 @pytest.mark.deploy

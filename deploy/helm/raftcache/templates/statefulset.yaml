@@ -71,10 +71,15 @@ spec:
             - --set=tls.cert=peer=/etc/raftcache/tls.crt
             - --set=tls.insecure=true
             {{- end }}
+            {{- /* These ports keep their value unless a setting names them. The kubelet has no certificate for its probes. */}}
+            {{- $kept := dict "tls.client_auth" "admin=off" "tls.ca" "peer=/etc/raftcache/ca.crt" "tls.cert" "peer=/etc/raftcache/tls.crt" "tls.key" "peer=/etc/raftcache/tls.key" }}
             {{- range $section, $settings := .Values.settings }}
             {{- range $name, $value := $settings }}
             {{- /* YAML reads `on` and `off` as booleans. */}}
             {{- if kindIs "bool" $value }}{{ $value = ternary "on" "off" $value }}{{ end }}
+            {{- with get $kept (print $section "." $name) }}
+            {{- if not (contains (regexFind "^[a-z]+=" .) (nospace $value)) }}{{ $value = print $value ", " . }}{{ end }}
+            {{- end }}
             - {{ kindIs "string" $value | ternary $value (toJson $value) | printf "--set=%s.%s=%s" $section $name | quote }}
             {{- end }}
             {{- end }}
