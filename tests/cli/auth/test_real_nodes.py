@@ -78,5 +78,5 @@ def test_cluster_is_closed_from_its_init_and_carries_a_full_table(run: Run, tmp_
         wait_until(lambda: ["current"] * 4 == [node.table for node in states()], "all nodes to have the table")
         assert min(node.epoch for node in states()) > PATCHES_KEPT
         for node in (lagging, joining):
-            listed = command(f"--endpoint {node.address} --token-file {node.data}/admin.token user list")
+            listed = command(f"--endpoint {node.address} --token-file {node.data}/admin.token auth user list")
             assert ("user-99 " in listed, "user-100 " in listed) == (False, True)
