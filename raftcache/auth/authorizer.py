@@ -85,12 +85,12 @@ class Authorizer:
     """Authenticates the clients of one node, and checks their requests against their rights. It records sign-ins and
     refusals in the audit log. All methods run on the event loop.
 
-    The *table* is this node's copy of the users, roles and tokens. After a pause of the process, requests are *held*:
-    they wait until the next call of `hold_from`.
+    The *table* is this node's copy of the users, roles and tokens. After a pause of the process, the table may have
+    missed revocations. Requests are then *held*: they wait until `hold_from` releases them.
 
     The argument `action` names a request for the audit log, such as `redis.get`. The `require_*` methods return
-    normally if the request is allowed. They raise `PermissionDenied` if the client lacks the right, and the errors of
-    `permissions` if it is not signed in or this node cannot tell at the moment.
+    normally if the request is allowed. They raise `PermissionDenied` if the client lacks the right. If it is not signed
+    in, or this node cannot tell at the moment, they raise the same errors as `permissions`.
     """
 
     def __init__(
@@ -129,9 +129,11 @@ class Authorizer:
         self._subscribers: dict[Callable[[], None], None] = {}
         self._announced_generation = 0
         self._unannounced: list[Callable[[], None]] = []
-        """The subscribers that have not been told of the last change of rights yet, in reverse order of calling."""
+        """The subscribers that have yet to be told of the last change of rights. The next one is at the end."""
         self._hold_from_ns = 0
-        """The monotonic time from which requests wait for the next call of `hold_from`, or 0 for never."""
+        """The monotonic time after which this process counts as having been paused, so that requests are held. Each
+        tick moves it ahead. 0 means never.
+        """
         self._holding = False
         self._held: deque[tuple[Login, Callable[[], None]]] = deque()
         """The login and the callback of each call of `when_ready` that waits until the hold ends."""
@@ -189,11 +191,11 @@ class Authorizer:
                 callback()
 
     def hold_from(self, time_ns: int) -> None:
-        """Releases the held requests, and sets the monotonic time `time_ns` from which requests are held again. 0 means
-        never.
+        """Releases the held requests. Requests are held again once the monotonic clock passes `time_ns`; 0 means never.
 
-        Each tick moves that time ahead, so the clock reaches it only if the process was paused. Requests that arrived
-        during the pause are then held, even if the process reads them before its next tick.
+        This detects pauses of the process. Each tick moves `time_ns` ahead, so the clock reaches it only if ticks were
+        missed. Requests that arrived during the pause are then held, even if the process reads them before its next
+        tick.
         """
         self._hold_from_ns, self._holding = time_ns, False
         for _ in range(len(self._held)):
@@ -201,7 +203,9 @@ class Authorizer:
             self.when_ready(login, done)
 
     def check_hold(self) -> bool:
-        """Returns whether requests are held. It increments `generation` when a hold begins."""
+        """Returns whether requests must wait because the process was paused (see `hold_from`). On detecting a pause it
+        increments `generation`, so that all logins are checked again.
+        """
         if self._hold_from_ns and self._clock.monotonic_ns() > self._hold_from_ns:
             self._hold_from_ns, self._holding = 0, True
             self.generation += 1
@@ -216,9 +220,10 @@ class Authorizer:
         self._subscribers.pop(callback, None)
 
     def preview(self, table: AuthTable) -> "Authorizer":
-        """Returns a second authorizer, for trying out credentials against `table`. That table must have the same
-        passwords as the current one. The new authorizer writes no audit log, but a wrong password still delays later
-        attempts from the same host.
+        """Returns a second authorizer, to test what credentials would allow if `table` were in force. `table` must have
+        the same passwords as the current table.
+
+        The new authorizer writes no audit log, but a wrong password still delays later attempts from the same host.
         """
         audit = AuditLog(lambda kind, line: None, self._clock)
         other = Authorizer(self._clock, self._verifier, audit, node_secret_digests=self.node_secret_digests)
@@ -234,16 +239,16 @@ class Authorizer:
         return not self.check_hold() and self._is_verified(login)
 
     def _is_verified(self, login: Login) -> bool:
-        """Returns whether the client's credentials need no password check."""
+        """Returns False if the client's password has yet to be checked. True does not mean that the login is valid."""
         if login.generation != self.generation:
             self._resolve(login)
         return not login.unverified
 
     def when_ready(self, login: Login, done: Callable[[], None]) -> None:
-        """Checks the client's password if that is necessary, and then calls `done`, possibly before it returns.
+        """Checks the client's password if necessary, and then calls `done`, possibly before this method returns.
 
-        `done` is also called if too many attempts of the client's host are waiting. `permissions` then raises
-        `Overloaded`, and the client may try again.
+        If too many password checks from the client's host are waiting, `done` is called without a check. `permissions`
+        then raises `Overloaded`, and the client may try again.
         """
         if self.is_ready(login):
             done()
@@ -289,7 +294,9 @@ class Authorizer:
         return permissions
 
     def is_signed_in(self, login: Login) -> bool:
-        """Returns whether the client's credentials are known to be valid, or none are needed. It records no refusal."""
+        """Returns whether the client's credentials are known to be valid, or none are needed. A refusal is not written
+        to the audit log.
+        """
         return self._is_verified(login) and login.permissions is not None
 
     def needs_table(self, login: Login) -> bool:
@@ -300,10 +307,10 @@ class Authorizer:
         return self.state is TableState.MISSING
 
     def is_reusable(self, login: Login) -> bool:
-        """Returns whether a new request with the same credentials may reuse `login`.
+        """Returns whether a new request with the same credentials may reuse `login`, rather than sign in again.
 
-        It may not if the login's password was removed, because such a login is never checked again. Yet the password
-        may become valid again with another salt, for example if its user is deleted and created again.
+        Once its password was removed, a login stays invalid for good and must not be reused. A new sign-in with that
+        password may still succeed, for example if the user was deleted and created again.
         """
         if login.generation != self.generation:
             self._resolve(login)
@@ -498,7 +505,9 @@ class Authorizer:
             raise self.deny(login, action, f"do this without the privilege {privilege.value}")
 
     def may_monitor(self, login: Login) -> bool:
-        """Returns whether the client has `Privilege.MONITOR`, even with an expired table. It records no refusal."""
+        """Returns whether the client has `Privilege.MONITOR`, even if this node's table of users may be out of date. A
+        refusal is not written to the audit log.
+        """
         permissions = login.permissions if self._is_verified(login) else None
         return permissions is not None and permissions.has(Privilege.MONITOR)
 
@@ -531,7 +540,7 @@ def _same(old: object, new: object) -> bool:
 
 
 def _claimed_name(login: Login) -> str:
-    """Returns the user name that the client gave, cut off just beyond the length of the longest valid name."""
+    """Returns the user name that the client gave. An overlong name is truncated, but stays too long to be valid."""
     return login.user[: NAME_LENGTH_MAX + 1]
 
 

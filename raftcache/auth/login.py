@@ -46,7 +46,7 @@ class Login:
         self.rejected_hashes: tuple[str, ...] | None = None
         """The stored password hashes that the password is known not to match, or None if no check has failed."""
         self.password_removed = False
-        """Whether the stored hash that the password had matched has been removed from the user."""
+        """Whether the client's password was valid earlier, but is no longer one of the user's passwords."""
         self.audited = ""
         """The sign-in result that was last written to the audit log. It keeps the same result from being logged again.
         """

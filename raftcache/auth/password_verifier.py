@@ -34,13 +34,15 @@ FAILURES_WITHOUT_DELAY: Final = 3
 DELAY_NS_MAX: Final = NS_PER_SECOND
 """The longest that an attempt is delayed. It stays well below the connect timeouts of client libraries."""
 FORGET_FAILURES_NS: Final = 60 * NS_PER_SECOND
-"""How long after its last failure a pair of host and user is forgotten, and so no longer delayed."""
+"""How long the failed logins of a (host, user) are remembered after the last one. Then its logins are no longer
+delayed.
+"""
 ATTEMPTS_WAITING_MAX: Final = 64
-"""The most different passwords that one host may have waiting for one user. With `DELAY_NS_MAX` it limits guesses to 64
-a second, however many connections the host opens.
+"""The most distinct passwords that may await checking per (host, user). With `DELAY_NS_MAX` it limits guesses to 64 a
+second, however many connections the host opens.
 """
 WRONG_PASSWORDS_KEPT: Final = 8
-"""How many wrong passwords are remembered per pair of host and user, so that repeating one does not count again."""
+"""How many wrong passwords are remembered per (host, user), so that a repeated one counts as only one failure."""
 PAIRS_MAX: Final = 10_000
 """The most pairs of host and user name whose failed sign-ins are remembered. The limit applies separately to users that
 have a password and to all other names.
@@ -88,7 +90,9 @@ class _LoginAttempts:
     """The attempts without a result yet, by the password's digest and the stored hashes."""
 
     def possible_guesses(self, now_ns: int) -> int:
-        """Forgets expired failures, and returns the number of possible guesses: failures plus waiting attempts."""
+        """Returns how many recent sign-ins could be password guesses: the failed ones plus those not yet checked. It
+        first forgets expired failures.
+        """
         if now_ns - self.failed_ns > FORGET_FAILURES_NS:
             self.failures = 0
             self.wrong.clear()
@@ -103,7 +107,9 @@ class PasswordVerifier:
         self._scheduler = scheduler
         self._key = secrets.token_bytes(32)
         self._remembered: dict[str, bytes] = {}
-        """For each stored hash that a password has matched, the keyed digest of that password."""
+        """A cache of verified passwords, which saves hashing them again. It maps a stored hash to the keyed digest of
+        the password that matched it.
+        """
         self._attempts: dict[bool, dict[tuple[str, str], _LoginAttempts]] = {True: {}, False: {}}
         """Two LRU maps from `(host, user name)` to the pair's attempts. The map under True has the users with a
         password, and the map under False all other names. An attacker thus cannot evict the record of its failures by
@@ -116,7 +122,9 @@ class PasswordVerifier:
         """
         self._hashing = False
         self._hash_ns = 30 * NS_PER_MS
-        """How long the last hashing took. Refusing a wrong password without hashing takes this long too."""
+        """How long the last hashing took. A refusal that needs no hashing is delayed by as much, so that it is no
+        faster.
+        """
 
     def cached_result(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
         """Checks the `password` that a client at `address` gave for `user` against earlier results, without hashing.
@@ -163,7 +171,7 @@ class PasswordVerifier:
         return True
 
     def forget_all_but(self, hashes: set[str]) -> None:
-        """Forgets the remembered passwords whose stored hashes are not among `hashes`, because they were removed."""
+        """Drops removed passwords from the cache of verified ones. `hashes` are the stored hashes that still exist."""
         self._remembered = {each: digest for each, digest in self._remembered.items() if each in hashes}
 
     def _digest(self, password: bytes) -> bytes:
@@ -171,7 +179,7 @@ class PasswordVerifier:
         return hashlib.blake2b(password, key=self._key, digest_size=32).digest()
 
     def _remembered_hash(self, digest: bytes, hashes: tuple[str, ...]) -> str:
-        """Returns the one of `hashes` that the password with this digest has matched before, or ""."""
+        """Returns the hash in `hashes` that this password, given as its `digest`, has matched before, or "" if none."""
         return next((each for each in hashes if hmac.compare_digest(self._remembered.get(each, b""), digest)), "")
 
     def _attempts_of(self, host: str, user: str, *, has_password: bool) -> _LoginAttempts:
@@ -183,7 +191,7 @@ class PasswordVerifier:
         return attempts
 
     def _enqueue(self, attempt: _PasswordAttempt) -> None:
-        """Queues an attempt whose delay has passed for the hashing thread, unless its result is already known."""
+        """Queues an attempt for the hashing thread, unless its result is already known. Any delay has passed by now."""
         if not self._maybe_finish_without_hashing(attempt):
             self._hash_queues.setdefault((attempt.host, attempt.was_delayed), deque()).append(attempt)
             self._hash_next()
@@ -201,7 +209,7 @@ class PasswordVerifier:
         return True
 
     def _hash_next(self) -> None:
-        """Gives the hashing thread, if it is idle, the oldest attempt of the queue whose turn it is."""
+        """Starts to hash the next waiting attempt, if the hashing thread is idle. The queues are served round-robin."""
         while self._hash_queues and not self._hashing:
             key = next(iter(self._hash_queues))
             queue = self._hash_queues.pop(key)
@@ -224,8 +232,8 @@ class PasswordVerifier:
             self._hash_next()
 
     def _finish(self, attempt: _PasswordAttempt, matched: str | None) -> None:
-        """Passes the `matched` hash to the attempt's callbacks. "" counts as a wrong password; None means hashing
-        failed.
+        """Ends the attempt, and passes `matched` to its callbacks. `matched` is the stored hash that the password
+        matches, "" for a wrong password, or None if hashing failed.
         """
         attempts = attempt.attempts
         del attempts.waiting[attempt.digest, attempt.hashes]

@@ -31,7 +31,8 @@ class PrefixSet:
                 self.ranges.append((prefix, end))
         self._starts: list[bytes] = [each[0] for each in self.ranges]
         self._shortest: bytes | None = min(prefixes, key=len, default=None)
-        """The shortest prefix. Most sets have only one, and comparing with it is much quicker than a search."""
+        """The shortest prefix, which `contains` tries first. That saves the search in most sets, which have one prefix.
+        """
 
     def contains(self, key: bytes) -> bool:
         """Returns whether `key` begins with one of the prefixes."""
@@ -71,7 +72,7 @@ class PrefixSet:
 
 
 def _ends_before(hi: bytes | None, key: bytes) -> bool:
-    """Returns whether a range with the exclusive upper bound `hi` leaves a gap before `key`."""
+    """Returns whether a range with the exclusive upper bound `hi` ends before `key`, without touching it."""
     return hi is not None and hi < key
 
 

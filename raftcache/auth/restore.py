@@ -87,7 +87,9 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
 
 
 def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: bool) -> None:
-    """Raises `PreconditionFailed` if merging the tables would give somebody rights that were meant for another."""
+    """Raises `PreconditionFailed` if merging a backup's users and roles (`saved`) into the cluster's (`own`) could give
+    a user unintended rights. Unless `trusts_own_users` is set, the cluster must have no users.
+    """
     if own.users and not trusts_own_users:
         raise PreconditionFailed(
             f"the backup has access control on. Here it is off, so anybody may have added the users that exist: "

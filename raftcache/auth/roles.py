@@ -110,8 +110,10 @@ class Role:
         )
 
     def check(self, *, existing: "Role | None" = None) -> None:
-        """Raises `InvalidRequest`, with advice, unless an administrator may define a role with these rights. Grants
-        that `existing` has too may exceed `PREFIX_BYTES_MAX`, as those from an older backup can.
+        """Raises `InvalidRequest`, with advice, unless an administrator may define a role with these rights.
+
+        `existing` is the role before the change. Its grants are exempt from `PREFIX_BYTES_MAX`, because an older backup
+        can have longer prefixes.
         """
         if max(len(self.keys), len(self.channels)) > GRANTS_MAX:
             raise InvalidRequest(f"a role has at most {GRANTS_MAX} grants on keys, and as many on channels: split it")

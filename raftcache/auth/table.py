@@ -224,7 +224,7 @@ class AuthTable:
         return self._changed(replace(self, tokens=tokens))
 
     def _changed(self, new: "AuthTable") -> "AuthTable":
-        """Returns `new`, or `self` if the two are equal.
+        """Validates the changed table `new` and returns it, or returns `self` if nothing has changed.
 
         Raises: `PreconditionFailed` if `new` would lock out all administrators, or is too large.
         """
