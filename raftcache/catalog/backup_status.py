@@ -13,7 +13,7 @@ from raftcache.errors import InvalidRequest
 INTERVAL_MS_MIN: Final = 1_000
 """The shortest time between two backups. Their names have a resolution of one second."""
 GRACE_MS_MIN: Final = 10 * MINUTE_MS
-"""The least time that a backup may take before it is overdue. It covers a few attempts during a rolling restart."""
+"""The minimum grace period before a due backup counts as overdue. It covers a few attempts during a rolling restart."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -46,8 +46,8 @@ class BackupStatus:
         return replace(self, last_success_ms=success_ms, expected_since_ms=min(self.expected_since_ms, now_ms))
 
     def with_interval(self, interval_ms: int, *, now_ms: int) -> "BackupStatus":
-        """Returns the status in which a backup is expected every `interval_ms`, or never if that is 0. Repeating an
-        interval does not move the deadline, so a scheduler that keeps restarting cannot silence the alert.
+        """Returns the status in which a backup is expected every `interval_ms`, or never if that is 0. Setting the same
+        interval again does not move the deadline, so a scheduler that keeps restarting cannot silence the alert.
 
         Raises: `InvalidRequest` unless the interval is 0, or between a second and a year.
         """

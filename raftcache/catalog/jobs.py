@@ -145,7 +145,7 @@ class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
     done: tuple[NodeId, ...] = ()
     """The nodes that need no restart any more."""
     paused: bool = False
-    """Whether the driving command has stopped, so that another one may continue the job."""
+    """Whether the CLI command that ran the job has stopped. A new command may then take the job over."""
 
     def describe(self, name_of: NameOf) -> str:
         return f"upgrade to {self.release}" if self.release else "restart all nodes"
@@ -217,7 +217,9 @@ class Job:
     """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
     done: int = 0
-    """How many of the `total` parts are done: replicas, shards, leaderships, nodes or stages, by the kind of job."""
+    """How many of the `total` parts are done. Depending on the job, a part is a replica, shard, leadership, node or
+    stage.
+    """
     total: int = 1
     note: str = ""
     """What an open job is waiting for, or why a job was cancelled or has failed."""

@@ -146,7 +146,7 @@ class ClusterMetadata:
     next_shard: int = 1
     """The id that the next new shard gets. A shard with a lower id that is not listed is gone for good."""
     next_change: int = 1
-    """The id that the next job gets, or the next membership change that has no job."""
+    """The next unused job id. A membership change without a job also takes its id from this counter."""
     session_limits: dict[str, int] = field(default_factory=dict)
     """The limits on client sessions, by their field names in `LimitsSection`, taken from the node that created the cluster.
     They affect the replicated state, so every shard must be created with the same values.
@@ -167,7 +167,7 @@ class ClusterMetadata:
     def restore_job(self) -> Job | None:
         """The job, open or ended, that restores a backup into this cluster, or None if there is none.
 
-        A restore that was cancelled before a backup was named does not count.
+        A job does not count if it was cancelled while it still waited to be given a backup.
         """
         restores = (job for job in self.jobs.values() if isinstance(job.spec, RestoreSpec))
         return next((job for job in restores if job.is_open or job.spec != RESTORE_AWAITED), None)
@@ -230,7 +230,9 @@ class ClusterMetadata:
         return f"{entry.name} ({node})" if entry is not None else str(node)
 
     def shard_slots(self) -> list[SlotRanges]:
-        """Returns the slot ranges of each shard that owns slots, or those of its children if it is being split."""
+        """Returns the slot ranges of each shard that owns slots. A shard that is being split counts as its two
+        children.
+        """
         slots: list[SlotRanges] = []
         for shard in self.shards.values():
             if isinstance(shard.change, Split):
@@ -325,7 +327,7 @@ class _Document(_Header):
     shards: list[ShardMetadata]
     jobs: list[Job]
     namespaces: StoredNamespaces | None
-    """The list of namespaces, or None while it is that of a new cluster."""
+    """The list of namespaces, or None if it has not changed since the cluster was created."""
     auth: AuthTable
     backup_status: BackupStatus = BackupStatus()
 
@@ -460,8 +462,8 @@ def format_shards(shards: list[ShardId]) -> str:
 
 
 def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:
-    """Returns the metadata with `shard` stored, and `change` as that shard's change in progress. A change without a job
-    gets a new id. The shard must have no other change.
+    """Returns the metadata with `shard` stored, and `change` as that shard's change in progress. If `change.id` is 0,
+    because no job owns the change, a new id is assigned. The shard must have no other change.
     """
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
     if change.id:

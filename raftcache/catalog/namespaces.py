@@ -37,8 +37,8 @@ NAMESPACES_MAX: Final = 64
 """The most namespaces of a cluster. Every shard holds a quota share of each one, and reports its usage."""
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _SERIAL_MAX: Final = PINNED - 2
-"""The highest serial number of a namespace, which is its number without the bit `PINNED`. A namespace's number plus one
-is the upper bound of its records, and must still fit into 32 bits.
+"""The highest serial number, which is a namespace's number without the bit `PINNED`. It leaves room for `number + 1` in
+32 bits, because that ends the key range of the namespace's records.
 """
 _ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 

@@ -24,7 +24,7 @@ class NodeIdentity:
     realm: str = ""
     """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.cluster_id_in_realm`."""
     siblings: tuple[str, ...] = ()
-    """The peer addresses of the host's other nodes. Only the node at the host's own peer address reports them."""
+    """The peer addresses of the other nodes on the same host. Only the host's first node reports them."""
     free_bytes: int = 0
     """The node's free disk space beyond `storage.disk_free_bytes_min`."""
     auth_required: bool = False

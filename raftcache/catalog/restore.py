@@ -21,11 +21,11 @@ class RestoreStage(IntEnum):
     """How far the restore of a backup has come. The values are stored in the cluster metadata."""
 
     AWAITED = 0
-    """`raftcache init --for-restore` has created the cluster, and no backup is named yet."""
+    """`raftcache init --for-restore` has created the cluster, which waits to be told which backup to restore."""
     LOADING = 1
     """The keys of the backup are being written."""
     LOADED = 2
-    """All keys are written, and the shards are being told to accept no more of them."""
+    """All keys of the backup are written, and the shards are being told to refuse further restore writes."""
     DONE = 3
     """The restore is complete, and the cluster accepts clients."""
 

@@ -19,8 +19,8 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
     """A shard's membership change in progress, which adds a voter, removes a replica, or does both."""
 
     action: str
-    """`add`, `remove`, `move`, `promote` or `rebuild`. It becomes `cancel` to ask the leader to remove `incoming`
-    again, unless that is a voter already.
+    """`add`, `remove`, `move`, `promote` or `rebuild`. Cancelling the change sets it to `cancel`. The leader then
+    removes the replica `incoming`, unless it has already become a voter.
     """
     incoming: ReplicaId = NO_REPLICA
     """The replica that is to become a voter, or `NO_REPLICA`."""

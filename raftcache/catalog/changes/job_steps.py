@@ -80,7 +80,7 @@ FAILED_CHOICES_MAX: Final = 64
 time. Little is lost, because the job cannot end until those shards are resized anyway.
 """
 TOO_FEW_REPLICAS: Final = JobOrigin("cluster", "shards have too few replicas")
-"""The origin of the job that the cluster submits when it can add replicas that the replica count asks for."""
+"""The origin of the job that the cluster itself submits to bring shards up to the replica count."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -113,7 +113,7 @@ class NodeConditions:
     dead: set[NodeId] = field(default_factory=set)
     """The nodes that have been unreachable for `heal.after`, so that their replicas are to be rebuilt."""
     retention_over: set[ShardId] = field(default_factory=set)
-    """The shards that a split has closed, and that have been kept for long enough."""
+    """The closed parents of splits whose retention period is over, so that they can be removed."""
     failing_voters: dict[ShardId, set[NodeId]] = field(default_factory=dict)
     """For each shard, the nodes whose voters its leader last reported as not in sync."""
     snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
@@ -152,8 +152,8 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 def _priority(job: Job, conditions: NodeConditions) -> int:
     """Returns the job's priority for beginning replica moves; the lowest number goes first.
 
-    A job that removes a down node goes before one that removes a live node. The balancer does not rebuild the down
-    node's replicas while that job is open.
+    Removing a down node goes before removing a live one. It is urgent because, while that job is open, the balancer
+    leaves the down node's replicas for the job to rebuild.
     """
     if isinstance(job.spec, ReplicaCountSpec):
         return 3
@@ -165,8 +165,8 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 def _with_job_for_change(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
 ) -> ClusterMetadata:
-    """Adds a job for a change that lacks one, so that operators can see and cancel it. A shard's leader begins such a
-    change by itself, to replace a missing replica.
+    """Adds a job for a membership change that has none, so that operators can see and cancel it. A change has no job if
+    the shard's leader began it on its own, to replace a missing replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in metadata.jobs or not ends:
@@ -179,8 +179,8 @@ def _with_job_for_change(
 def _cancel_if_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, conditions: NodeConditions
 ) -> ClusterMetadata:
-    """Cancels `change` if its receiving node is leaving or has long been unusable, because it would block the shard for
-    ever. A job that empties a whole node then chooses another target.
+    """Cancels `change` if the new replica's node is leaving or has long been unusable. Such a change would block the
+    shard for ever. A job that empties a node, such as a decommission, then chooses another target.
     """
     coming = shard.replica(change.incoming)
     if coming is None or change.action == "rebuild":
@@ -238,7 +238,9 @@ class JobStepper:
         self._conditions = conditions
         self._moves_left = metadata.settings.jobs_moves_max
         self._healing_slot_free = self._moves_left > 0
-        """Whether one more replica may move off a dead node even if the limit on concurrent moves is reached."""
+        """Whether the extra move reserved for healing is still available. It lets one replica move off a dead node even
+        when the limit on concurrent moves is reached.
+        """
         self._localities = {node.node: node.locality for node in metadata.nodes.values()}
         self._eligible_nodes = [
             node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
@@ -380,8 +382,8 @@ class JobStepper:
         return self._follow_replica_change(job, spec)
 
     def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Updates what a running job waits for, or moves a stuck rebuild to another node. A successful job is not ended
-        here: the shard's leader ends it together with the membership change.
+        """Updates the text that says what a running job waits for. If a replica's rebuild is stuck, it moves the
+        rebuild to another node. It never marks the job as done: the shard's leader does that when the change ends.
         """
         if job.state is JobState.CANCELLING:
             return job

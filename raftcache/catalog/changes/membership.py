@@ -217,10 +217,10 @@ def with_change_finished(
 def with_missing_replica_repaired(
     metadata: ClusterMetadata, *, shard: ShardMetadata, missing: ReplicaId
 ) -> ClusterMetadata:
-    """Returns the metadata repaired for a replica, `missing`, that it lists but the shard's Raft group does not have.
+    """Returns corrected metadata when it lists the replica `missing`, but the shard's Raft group does not.
 
-    A replica of a new shard begins to join, a voter is replaced by a new replica on its node, and a learner is removed
-    from the list. Nothing changes if the shard's entry is no longer equal to `shard`.
+    A `joining` replica gets a membership change that adds it. A voter is replaced by a new replica on its node. A
+    learner is removed from the list. Nothing changes if the shard's entry is no longer equal to `shard`.
 
     Raises: `PreconditionFailed` if the shard has too many voters.
     """

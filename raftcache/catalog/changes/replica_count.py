@@ -162,7 +162,7 @@ def next_step(change: ReplicaCountChange, shard: ShardId, raft: Raft, *, lag_ent
 
 
 def _growth_step(incoming: tuple[ReplicaId, ...], raft: Raft, lag_entries_max: int) -> ChangeStep:
-    """Returns the leader's next step towards making all of `incoming` voters at once."""
+    """Returns the leader's next step in adding the replicas `incoming`, which become voters together."""
     if unlisted := tuple(replica for replica in incoming if replica not in raft.configuration.learners):
         return ReconfigureStep(ConfigurationChange(add_learners=unlisted), "the learners to be recorded")
     for learner in incoming:

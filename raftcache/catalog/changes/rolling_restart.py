@@ -66,8 +66,8 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
 def _with_runner(
     metadata: ClusterMetadata, restart: RollingRestartSpec, origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a job for the CLI command that drives `restart`. The command takes over a paused job
-    for the same release, or else gets a new one.
+    """Returns the metadata with a job assigned to `restart.runner`, the CLI command that drives the restart. That is a
+    paused job for the same release, or else a new job.
 
     Raises: `PreconditionFailed` if another command is driving a rolling restart.
     """

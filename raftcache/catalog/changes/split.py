@@ -28,7 +28,7 @@ from raftcache.ids import CATALOG_SHARD, SHARD_ID_MAX, SHARDS_MAX, NodeId, Repli
 from raftcache.raft.core import Raft
 
 RETRIES_MAX: Final = 10
-"""How often a split begins again, for example after its shard has lost its leader. Each attempt uses two shard ids."""
+"""The most retries of a split, for example after its shard has lost its leader. Each attempt uses two shard ids."""
 PERCENT: Final = 100
 """The `Job.total` of a split. Its progress is the percentage of the records that have been copied."""
 
@@ -101,11 +101,11 @@ def is_started(child: ShardMetadata) -> bool:
 
 
 def new_shard_step(child: ShardMetadata, raft: Raft) -> ChangeStep:
-    """Returns the next step of a new shard's leader. The leader waits until every replica has responded, and then lists
-    them all as voters in the cluster metadata.
+    """Returns the next step for the leader of a split's child. The leader waits until every replica has responded, and
+    then lists them all as voters in the cluster metadata.
 
-    The split copies records only after that. A node never recreates a listed voter, even after losing its files. So a
-    replica that has held records never restarts empty.
+    The split copies records only after that, so that a replica with records never restarts empty: once a replica is
+    listed as a voter, its node never recreates it, even after losing its files.
     """
     if is_started(child):
         return WaitStep("the copy of its records")
@@ -189,7 +189,7 @@ def with_split_aborted(
 
 
 def without_closed_shards(metadata: ClusterMetadata, due: set[ShardId]) -> ClusterMetadata:
-    """Returns the metadata without the closed shards among `due`, so that nodes delete their replicas."""
+    """Returns the metadata without those shards in `due` that a split has closed. Nodes then delete their replicas."""
     gone = {
         number for number in due & metadata.shards.keys() if isinstance(metadata.shards[number].change, ClosedShard)
     }

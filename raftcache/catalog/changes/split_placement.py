@@ -17,15 +17,15 @@ CLUSTER_PORT_NAMESPACE: Final = "redis-0"
 def place_children(
     metadata: ClusterMetadata, parent: ShardMetadata, eligible: Collection[NodeId]
 ) -> list[list[NodeId]] | None:
-    """Returns the nodes of each of the two shards into which `parent` is to be split, with the preferred leader first,
-    or None if the `eligible` nodes are on too few hosts.
+    """Chooses the nodes for the two children of `parent`. Returns one list per child, or None if the `eligible` nodes
+    are on too few hosts. A list's first node is the *preferred leader*, which should lead that child.
 
-    Each new shard has as many voters as `parent`. The first one keeps the preferred leader of `parent`, because Redis
-    Cluster clients drop their connections to a node that ceases to be a master. The second one gets the node that is
-    preferred by the fewest shards.
+    Each child has as many voters as `parent`. The first child keeps the parent's preferred leader, because Redis
+    Cluster clients drop their connections to a node that ceases to be a master. The second child gets the node that is
+    the preferred leader of the fewest shards.
 
-    The other replicas go to the nodes with the fewest replicas, in different failure domains. If the
-    setting `balance` is off, an operator has placed the replicas, and so they stay on the nodes of `parent`.
+    The other replicas go to the nodes with the fewest replicas, in different failure domains. If the setting `balance`
+    is off, an operator has placed the replicas, and so they stay on the nodes of `parent`.
     """
     own = {voter.node for voter in parent.voters()}
     if not metadata.settings.balance and own.issubset(eligible):
@@ -71,8 +71,10 @@ def place_children(
 
 
 def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
-    """Orders the two node lists of `placement` as [lower child, upper child] for a split at the slot `at`. If
-    `CLUSTER_PORT_NAMESPACE` is pinned, the child that holds it gets the list with the parent's preferred leader.
+    """Orders the two node lists from `place_children` as [lower child, upper child] for a split at the slot `at`.
+
+    The first list has the parent's preferred leader. If the namespace of Redis Cluster clients is pinned, the child
+    that holds it gets that list, so that these clients keep their master.
     """
     namespace = metadata.namespaces.by_name.get(CLUSTER_PORT_NAMESPACE)
     if namespace is not None and is_pinned(namespace.number) and pinned_slot(namespace.number) >= at:
