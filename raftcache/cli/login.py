@@ -82,7 +82,9 @@ def login(ctx: click.Context, /, expires: str, namespace: str | None, output: st
 
 
 def _new_name(profiles: Profiles, target: Target) -> str:
-    """Returns an unused name for the profile of `target`: `default`, or else its first address, perhaps numbered."""
+    """Returns a name for a new profile: the first unused one of `default`, `ADDRESS`, `ADDRESS-2` and so on. `ADDRESS`
+    is the first endpoint of `target`.
+    """
     address = re.sub(r"[^\w.:-]", "", target.endpoints[0]).lstrip(":")
     candidates = (DEFAULT_PROFILE, address, *(f"{address}-{number + 2}" for number in range(len(profiles.by_name))))
     return next(name for name in candidates if name not in profiles.by_name)
@@ -152,8 +154,8 @@ def _text_of(secret: Secret) -> str:
 
 
 def _revoke(profile: Profile, timeout: float) -> CliError | None:
-    """Revokes the profile's token within `timeout` seconds, if `login` has created it. Returns an error to report if
-    the token may still be valid.
+    """Revokes the profile's token if it came from `raftcache auth login`, waiting at most `timeout` seconds. Returns an
+    error to report if the token may still be valid.
     """
     if not profile.token_id:
         return None

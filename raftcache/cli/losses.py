@@ -44,7 +44,9 @@ def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSetti
 
 
 def of_writes(namespace: admin_pb2.Namespace, *, keys: int, size_bytes: int) -> str:
-    """Returns a warning if the known statistics of `namespace` say that these new keys would evict others, or else ""."""
+    """Returns a warning if adding `keys` keys of `size_bytes` in total would make `namespace` evict stored keys, or
+    else "". It judges by the namespace's known statistics.
+    """
     return _eviction(namespace, namespace.settings, added_keys=keys, added_bytes=size_bytes)
 
 

@@ -118,7 +118,7 @@ class RootGroup(click.Group):
         return None
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Writes the `--help` text without importing a subcommand. Headings stand in the margin, to save lines."""
+        """Writes the `--help` text without importing a subcommand. Headings go in a left column, to save lines."""
         formatter.write_usage(ctx.command_path, "COMMAND [ARGS]... | --version | --completion bash|zsh|fish")
         formatter.write(f"\n{self.help}\n\n")
         for heading, commands in COMMANDS.items():

@@ -76,7 +76,9 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "--version": ("version",),
     "--completion SHELL": ("completion",),
 }
-"""Maps each command to the other names that people try for it. Spelling alone would suggest `get` for `set`."""
+"""Maps each command to the other names that people try for it. Without it, `set` would be corrected to `get` instead of
+`put`.
+"""
 
 VERBS = (
     ("add", "create", "new", "join", "grant"),
@@ -151,7 +153,9 @@ def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) 
 
 
 def with_option_synonym(error: click.NoSuchOption) -> click.UsageError:
-    """Returns an error that names the option's synonym if the command takes that, and otherwise `error`."""
+    """Returns a "Did you mean" error if the command has the unknown option under another name, such as `--tls-ca` for
+    `--cacert`. Otherwise it returns `error`.
+    """
     assert error.ctx is not None, error.option_name
     command = error.ctx.command
     own = {name for parameter in command.params for name in parameter.opts}

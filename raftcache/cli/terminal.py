@@ -92,11 +92,11 @@ def table(
     optional: Sequence[str] = (),
     fit: bool = False,
 ) -> str:
-    """Returns the rows as aligned columns below their headings. Cells may be styled. The columns that `right` names are
-    aligned to the right, and those that `optional` names are left out if they are empty.
+    """Returns the rows as aligned columns below their headings. Cells may be styled. The columns in `right` are
+    right-aligned. Those in `optional` are left out if they are empty.
 
-    With `fit`, the table fits the output. Every empty column is left out, and then the optional ones in their order, as
-    far as needed. After that, the widest cells continue on further lines.
+    `fit` shrinks the table to the output's width. It drops all empty columns, then as many `optional` ones as needed,
+    in their order. If that is not enough, it wraps the widest cells.
     """
     records = [dict(zip(headings, map(str, row), strict=True)) for row in rows]
     widths = {

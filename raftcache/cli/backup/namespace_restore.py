@@ -93,9 +93,10 @@ def restore_namespace(
 
 
 def _begin_attempt(admin: AdminClient, saved: Namespace, into: str) -> str:
-    """Creates a temporary namespace of the same kind as `saved`, without limits, and returns its name.
+    """Creates the temporary namespace that one restore attempt writes to, and returns its name. It has no limits, and
+    is pinned if the backup's namespace `saved` is.
 
-    Raises: `CliError` if the namespace `into` exists.
+    Raises: `CliError` if the target namespace `into` exists.
     """
     existing = [each.name for each in admin.namespaces("")]
     if into in existing:

@@ -159,7 +159,9 @@ class _LargestRecord:
 
     def __init__(self) -> None:
         self.request: admin_pb2.RestoreKeysRequest | None = None
-        """The request that writes only the largest record so far."""
+        """A request that writes only the largest record found so far. The restore sends it first, to fail early if the
+        cluster's size limit is too low.
+        """
         self._record_bytes = 0
         self._lock = threading.Lock()
 

@@ -44,8 +44,8 @@ RENAMES_MAX = 5
 """The maximum number of times that a backup copies shards again because a namespace was renamed. Then it fails."""
 BACKUP_COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
-"""The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
-writes in this time.
+"""The pause after a read of a backup copy returned no data. The node's child process, which produces the data, fills
+about half of its pipe in this time, so it does not stall.
 """
 
 
@@ -247,7 +247,9 @@ class _SaveAttempt:
 
     @contextmanager
     def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
-        """Suppresses `ShardWasSplit`: records the split for the next attempt, and releases the backup copy."""
+        """Skips the shard if the `with` block raises `ShardWasSplit`. It records the split for the next attempt, and
+        releases the backup copy.
+        """
         try:
             yield
         except ShardWasSplit:

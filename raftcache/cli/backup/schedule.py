@@ -40,17 +40,17 @@ class BackupSchedule:
 
     interval_ms: int
     offset_ms: int
-    """One of the times at which a backup is due, in milliseconds since 1970. The others are whole intervals away."""
+    """The schedule's origin in Unix milliseconds: backups are due at `offset_ms + n * interval_ms`."""
     keep: int
     bytes_per_second: int | None
     """The rate limit of a backup: 0 for no limit, or None for the default, which depends on the number of nodes."""
     deletes_excess: bool = False
-    """Decides what the scheduler does if it finds more than `keep + 1` backups at its start. If true, it deletes all
-    but `keep`. If false, it keeps as many as it found.
+    """Whether the scheduler may prune to `keep` backups if it finds more than `keep + 1` at startup (`--yes`). If
+    False, it keeps as many as it found.
     """
 
     def period_of(self, time_ms: int) -> range:
-        """Returns the period between two due times that contains `time_ms`, in milliseconds since 1970."""
+        """Returns the *period* that contains `time_ms`: from one scheduled backup to the next, in Unix milliseconds."""
         due_ms = time_ms - (time_ms - self.offset_ms) % self.interval_ms
         return range(due_ms, due_ms + self.interval_ms)
 

@@ -28,8 +28,8 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
 
 
 def _format_groups(groups: Iterable[list[admin_pb2.Finding]]) -> Iterator[str]:
-    """Yields an entry for each group of equal findings, but only a few for each code, so that a frequent problem does
-    not push a rare one off the screen.
+    """Yields the text of each group of equal findings. It shows only a few groups of each kind (`code`), so that a
+    frequent problem does not push a rare one off the screen.
     """
     counts = Counter[str]()
     for group in groups:

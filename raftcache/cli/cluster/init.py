@@ -28,7 +28,9 @@ from raftcache.errors import (
 from raftcache.ids import SHARDS_MAX
 
 INIT_SECONDS = 60.0
-"""The base of the default timeout of `init`: time for the nodes to respond and for the shards to elect leaders."""
+"""The default timeout of `init`, before the extra time per shard. It lets the nodes respond and the shards elect
+leaders.
+"""
 INIT_SHARD_SECONDS = 1.0
 """The time that each shard adds to the default timeout of `init`, for creating and syncing its replicas. The nodes' own
 timeout allows half as much per shard.
@@ -207,8 +209,8 @@ def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
 def _may_be_unfinished(cluster: admin_pb2.GetClusterResponse) -> bool:
     """Returns whether an earlier `init` may have stopped halfway. The sign is a host on which only some nodes respond.
 
-    The node that runs `init` joins last, so a cluster that it reports is complete. But the nodes of a host share an
-    address, so the status may come from a node that joined earlier.
+    The node that runs `init` joins the cluster last, so a status from that node would prove that `init` has finished.
+    But the nodes of a host share an address, so `cluster` may come from a node that joined earlier.
     """
     answering = {node.host for node in cluster.nodes if node.alive and node.host}
     return any(node.host in answering for node in cluster.nodes if not node.alive)

@@ -20,7 +20,7 @@ JOIN_SECONDS = 60.0
 the new node may take to set itself up.
 """
 ELECTION_SECONDS = 10.0
-"""Extra time for `replace` to retry, because the replaced node may have led the catalog until a moment ago."""
+"""Extra time for `replace` to retry while the catalog elects a leader. The replaced node may have been its leader."""
 
 _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
 

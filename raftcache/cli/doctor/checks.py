@@ -159,7 +159,7 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Checks for expiring certificates, unsafe settings, unconfined Lua and the interpreted build."""
+    """Warns of expiring certificates, unsafe settings, Lua without a seccomp sandbox, and an uncompiled build."""
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING

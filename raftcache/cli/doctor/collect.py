@@ -71,7 +71,9 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNod
 
 
 def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = False) -> admin_pb2.ExamineNodeResponse:
-    """Returns a node's facts, and on request its metrics. If it cannot be asked, the response's `error` says why."""
+    """Asks `node` for the data that `raftcache doctor` checks, and with `metrics` for its metrics too. If that fails,
+    the response's `error` says why.
+    """
     if not node.alive:
         return admin_pb2.ExamineNodeResponse(error="no response")
     try:

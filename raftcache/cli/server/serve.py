@@ -195,7 +195,9 @@ def _open_crash_output() -> int:
 
 
 def _speed_up_imports() -> None:
-    """Speeds up the import of the server, whose 600 modules take two thirds of a second, or half of a restart."""
+    """Blocks the import of `rich` and disables the garbage collector, to start faster. Importing the server's 600
+    modules takes two thirds of a second, which is half of a restart.
+    """
     # structlog imports rich, where that is installed, for tracebacks in colour, which a node never prints: 50 ms.
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type] # that is how an import is refused
     # Nothing that is imported becomes garbage. The node collects, and freezes, once when it has recovered.

@@ -34,12 +34,12 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 
 RESPONSE_SECONDS_MAX = 3.0
-"""Timeout of a call to one node while other endpoints are left to try. It is twice as long as that node itself waits
-for nodes that are down.
+"""The timeout of a call to one node while other endpoints are left to try. The node may itself wait for peers that are
+down, so this is twice that wait.
 """
 
 ENDPOINT_CHOICE_SECONDS = 5.0
-"""How long the endpoint that sees most of the cluster stays preferred. After that, the endpoints are compared again."""
+"""How long the admin client keeps its chosen endpoint before it checks again which one reaches most of the cluster."""
 
 STARTUP_WAIT_SECONDS = 5.0
 """How long a command waits for nodes that a script has just started. A node starts in about one second."""
@@ -67,12 +67,16 @@ class AdminRequest(Protocol[Response]):
 
     @property
     def _response_type(self) -> Response:
-        """This attribute exists only in the type stubs, to which `proto/generate.sh` adds it."""
+        """Tells the type checker which response belongs to the request. It exists only in the type stubs, to which
+        `proto/generate.sh` adds it.
+        """
 
 
 class AdminClient:
-    """A blocking client of the admin service, to be used as a context manager. An endpoint *sees most of the cluster*
-    if it reaches a majority of every shard or, if none does, the most nodes.
+    """A blocking client of the admin service, to be used as a context manager.
+
+    An endpoint *sees most of the cluster* if it reaches a majority of every shard. If no endpoint does, the term means
+    the one that reaches the most nodes.
 
     All calls share one deadline, `target.timeout` seconds after construction, except `query`, `read` and
     `call_with_retries`, which start a new one.
@@ -251,9 +255,11 @@ class AdminClient:
         raise self._no_response_error(failed)
 
     def _attempts(self, failed: list[CallFailure]) -> Iterator[tuple[str, bool]]:
-        """Yields the endpoints to try, each with whether to fail over if it is slow. The caller fills `failed`.
+        """Yields `(endpoint, whether to fail over if it is slow)` for each attempt. The caller appends each failure to
+        `failed`.
 
-        If no endpoint is reachable, the link may just be slow. So those that were not waited for get a second attempt.
+        If all endpoints seem unreachable, the network may just be slow. So all but the last get a second attempt, this
+        time without the early failover.
         """
         *others, last = self._endpoints
         for endpoint in others:

@@ -106,7 +106,7 @@ def larger_values_hint(size: int) -> str:
 
 
 def _limit_hint(error: errors.RaftCacheError) -> str:
-    """Returns a hint with the exceeded size limit in a readable unit, or "" for other errors."""
+    """Returns a hint such as "the limit is 1MiB" if `error` is about a size limit, and otherwise ""."""
     setting, limit = (error.metadata.get(name, "") for name in ("setting", "limit"))
     if not setting.endswith("_bytes_max") or not limit.isdecimal():
         return ""

@@ -92,7 +92,7 @@ def as_document(
 
 def _json_value(field: Any, value: Any, *, counts: bool) -> object:
     """Converts the value of a protobuf field, or one of its elements, to JSON. `field` is the field's descriptor.
-    64-bit integers become strings unless `counts` is set.
+    64-bit integers become strings, unless `counts` says that they are small enough for JSON numbers.
     """
     assert field.type != field.TYPE_BYTES, f"{field.full_name} may hold a secret"
     if isinstance(value, Mapping):

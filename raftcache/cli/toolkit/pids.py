@@ -118,7 +118,9 @@ def _read_status(pid: int) -> tuple[str, str] | None:
 
 
 def _kernel_boot_id() -> str:
-    """Returns Linux's id of the current boot, which tells start times of different boots apart, or "" if unreadable."""
+    """Returns Linux's id of the current boot, or "" if unreadable. A process's start time is meaningful only within one
+    boot.
+    """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

@@ -10,7 +10,7 @@ import click
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 BURST_NS = NS_PER_SECOND // 4
-"""The burst of the rate limit: after a pause, a transfer may catch up on at most this much time."""
+"""The burst size of the rate limit. After a pause, a transfer may send this much time's worth of bytes at once."""
 
 
 class TransferProgress:

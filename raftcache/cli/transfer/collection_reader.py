@@ -51,9 +51,9 @@ def first_read(key: bytes, type_name: str) -> Command:
 
 
 def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
-    """Returns the parts of a collection if the `reply` to its `first_read` has all its elements.
+    """Returns a whole small collection as parts, given the `reply` to its `first_read`, or [] if the key is gone.
 
-    The list is empty if the key is gone. None means that the caller must use `read_parts`.
+    Returns None if the reply does not hold the whole collection. The caller must then use `read_parts`.
     """
     if isinstance(reply, Exception) or type_name == "stream":
         return None

@@ -65,7 +65,7 @@ class CollectionWriter:
 
     def __init__(self, commands: NamespaceCommands, on_refused: Callable[[bytes, RaftCacheError], None]) -> None:
         self.written = 0
-        """The number of collections that are complete under their keys."""
+        """The number of collections that have been written completely."""
         self._commands = commands
         self._on_refused = on_refused
         self._batch: dict[bytes, list[Command]] = {}
@@ -154,7 +154,7 @@ class CollectionWriter:
         self._temporary = b""
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
-        """Runs `commands`. It returns the error if a key is refused, and raises any other error."""
+        """Runs `commands`. Returns the error if a key is invalid, too large or forbidden, and raises any other error."""
         try:
             _check(self._commands.write(commands))
         except _REFUSALS as error:

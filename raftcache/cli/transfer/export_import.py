@@ -137,7 +137,7 @@ class _ChangedCollections:
         self._count = 0
 
     def check(self, line: KeyLine) -> KeyLine:
-        """Returns `line`, and counts it if it marks its collection as changed. It prints the first few such keys."""
+        """Passes `line` through. If the line flags a changed collection, it counts that, and names the first few."""
         if isinstance(line.content, CollectionPart) and line.content.changed:
             self._count += 1
             if self._count <= CHANGED_SHOWN:

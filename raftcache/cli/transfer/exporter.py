@@ -44,7 +44,8 @@ class Exporter:
                 yield timed[at : at + GROUP_KEYS]
 
     def lines(self, groups: Iterable[list[tuple[Entry, int | None]]]) -> Iterator[KeyLine]:
-        """Yields the lines for the `groups` from `entries`. Keys with a lease are counted and left out.
+        """Yields the lines of the export file. `groups` is what `entries` yields. Keys with a lease are counted and
+        left out.
 
         Raises: `RaftCacheError`, `CliError`.
         """

@@ -75,7 +75,7 @@ class Importer:
         key that appears again forces a flush, so that its lines are written in order.
         """
         self._previous: CollectionPart | None = None
-        """The part on the previous line, if its collection continues on the next line."""
+        """The collection part that was read last, or None if no further part of that collection is expected."""
         self._skips = False
         """Whether the key of the latest line has expired, so that its lines are skipped."""
 

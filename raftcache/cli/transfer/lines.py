@@ -101,7 +101,8 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
 def _parse_element(type_name: str, field: object) -> Element:
     """Parses one element of a collection. Raises: `ValueError`.
 
-    A score that is no number is refused here, because the import deletes the old key before it adds the elements.
+    A score that is not a number is refused here. By the time the server refused it, the import would already have
+    deleted the old key.
     """
     match type_name, field:
         case "set" | "list", _:

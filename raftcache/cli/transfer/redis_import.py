@@ -231,8 +231,8 @@ class _RedisCopier:
         self._collections.abandon()
 
     def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
-        """Counts what a collection lost in the import: a shortened TTL, a concurrent change, or consumer groups. `last`
-        is its last part, and `ttl_ms` its TTL in Redis.
+        """Records it if a collection was not copied exactly: its TTL was shortened, it changed while it was read, or
+        its consumer groups were left out. `last` is its last part, and `ttl_ms` its TTL in Redis.
         """
         self.cut_ttls += ttl_ms > TTL_MS_MAX
         name = f"the {last.type} {last.key[:80]!r}"

@@ -37,7 +37,7 @@ class RedisSource:
     def __init__(self, connection: Connection) -> None:
         self.database = int(connection.db)
         self.can_watch = True
-        """False once Redis has denied WATCH or MULTI, so that a change of a key during its import may go unnoticed."""
+        """False once Redis has denied WATCH or MULTI. The import may then miss that a key changes while it is read."""
         self._has_field_ttls = True
         """False once Redis has said that it lacks HPTTL, as it does before 7.4."""
         self._connection = connection

@@ -42,8 +42,8 @@ class RollingPlan:
     """Tracks which hosts have restarted, and decides the next step. A node without a `host` label is its own host."""
 
     def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
-        """`release` is the version that all nodes should run; if it is empty, any restart counts. `force` lets hosts
-        stop in spite of problems and outages.
+        """`release` is the version that all nodes should run, or "" for a plain restart. `force` lets hosts stop even
+        if the cluster has problems, or stopping them causes an outage.
         """
         self.cluster = cluster
         """The cluster's status at the latest poll."""
@@ -127,8 +127,9 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
 
 
 def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) -> Iterator[str]:
-    """Yields the reasons to wait before the nodes in `stopping` stop: a shard has no leader, or a voter on another node
-    has no usable state or lags. A voter lags if it lacks entries that were committed in the earlier status `before`.
+    """Yields the reasons why the nodes in `stopping` may not stop yet: a shard has no leader, or a voter on another
+    node lags or has no usable state. A voter lags if it lacks entries that were already committed at the previous poll,
+    `before`.
     """
     for finding in cluster.findings:
         if finding.code in ("replica_verifying", "state_lost") and finding.node not in stopping:

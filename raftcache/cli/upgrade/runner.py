@@ -144,7 +144,7 @@ class RollingRunner:
                 raise
 
     def _restart_hosts(self) -> str:
-        """Takes each step until all hosts have restarted. Raises: `CliError` if no node restarts within the timeout."""
+        """Follows the plan until all hosts have restarted. Raises: `CliError` if no node restarts within the timeout."""
         plan, clock = self._plan, SystemClock()
         done, since_ns = len(plan.done), clock.monotonic_ns()
         while True:
@@ -209,7 +209,9 @@ class RollingRunner:
     def _record(
         self, words: str, state: "admin_pb2.RollingRestartState.ValueType" = admin_pb2.ROLLING_RESTART_STATE_RUNNING
     ) -> None:
-        """Creates or updates the job, with `words` as its note, and learns which nodes an earlier run has restarted."""
+        """Saves the progress in the cluster's job for this restart, with `words` as its note. The response says which
+        nodes an earlier run has restarted already.
+        """
         plan = self._plan
         request = admin_pb2.RecordRollingRestartRequest(
             runner=self._runner_id,
