@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from raftcache.client.watch import AsyncWatch
 
 _ABANDONED_DRIVERS: list[AsyncDriver] = []
-"""The drivers of event loops that have ended, and of the parent process after a fork. They are kept from the garbage
-collector, because closing their connections would need their loop, or would use the parent's sockets.
+"""Drivers that must never be garbage collected: those whose event loop has ended, and those inherited through a fork.
+Collecting one closes its connections, which would need the ended loop or touch the parent's sockets.
 """
 
 

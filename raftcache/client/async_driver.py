@@ -146,7 +146,9 @@ class AsyncDriver:
                 checker.cancel()
 
     def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
-        """Adds to `checkers` a task that expires `scope` once `call.recheck` finds that the leader has changed."""
+        """Starts a task that polls for a leader change during a slow `call`, and adds it to `checkers`. On a change,
+        the task interrupts the call by making `scope` time out.
+        """
 
         async def check() -> None:
             assert call.recheck is not None

@@ -221,7 +221,8 @@ class _WithBlock(Generic[T]):
 
 
 class _OpenBlocks(Generic[T]):
-    """Matches each `__exit__` of a shared context manager with its `__enter__`, which Python does not do.
+    """The open `with` blocks of a context manager that several threads or tasks may use at once. Python does not tell
+    `__exit__` which `__enter__` it belongs to, so this class pairs them up.
 
     A `with` statement calls both from one stack frame, even in a generator that moves between threads. `ExitStack`
     calls them from different frames, but in one thread or task.

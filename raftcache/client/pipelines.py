@@ -66,7 +66,7 @@ class Pipeline(PipelineMethods):
         """Notified when there is something to send, or the pipeline is finished."""
         self._state: PipelineState[Future[Any]] | None = None
         self._in_block = threading.Lock()
-        """A lock that is held from the start of a `with` block to its end, to detect a second entry."""
+        """A lock that is held throughout a `with` block, to detect a second `with` on the open pipeline."""
 
     def __enter__(self) -> Self:
         """Opens the pipeline's stream to a node, and returns the pipeline. Raises: `RuntimeError` if it is open
@@ -318,8 +318,8 @@ class _PipelineTrace:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Starts the pipeline's span, and makes it current while the pipeline's stream is opened in a `with` block, so
-        that the stream carries its trace context. The span ends if the opening fails.
+        """A context manager in which to open the pipeline's stream. It starts the pipeline's span and makes it current,
+        so that the stream carries its trace context. The span ends if the opening fails.
         """
         if not self._tracer.is_active():
             yield

@@ -24,11 +24,11 @@ REFRESHES_PENDING_MAX = 1024
 each, the last one starts after 13 s.
 """
 DRAIN_SECONDS = 5.0
-"""How long a client that is closed waits for its background refreshes. It is half the time that Docker gives a process
-to stop.
+"""How long closing a client waits for its background refreshes. It is half the time that Docker gives a process to
+stop.
 """
 CANCEL_SECONDS = 1.0
-"""How long a client that is closed waits for cancelled refreshes to clean up. It is many times what a write takes."""
+"""How long closing a client waits for cancelled refreshes to clean up. That is enough for many writes."""
 
 
 class RefreshThreads:

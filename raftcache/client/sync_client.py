@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _INHERITED_DRIVERS: list[SyncDriver] = []
-"""The drivers that were inherited from the parent process in a fork. They are kept from the garbage collector, because
-closing their connections would use the parent's sockets.
+"""The drivers inherited through a fork. This list keeps them from being garbage collected, which would close
+connections that the parent process still uses.
 """
 
 

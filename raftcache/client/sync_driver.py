@@ -27,7 +27,9 @@ T = TypeVar("T")
 
 
 def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
-    """Returns a new `ClientCore`. `new_waiter` creates an event; `cluster` is the cluster's id, or empty if unknown."""
+    """Returns a new `ClientCore`. `new_waiter` creates the event on which a write waits for its session. `cluster` is
+    the cluster's id, or empty if unknown.
+    """
     sessions = WriteSessions(new_waiter) if options.sessions else None
     # A random seed, so that clients that start together do not retry together.
     core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
@@ -127,7 +129,9 @@ class SyncDriver:
         self.transport.close()
 
     def _run_step(self, step: Step) -> Any:
-        """Performs one I/O step. Returns the response or `CallFailure` of each call, a shielded flow's result, or None."""
+        """Performs one I/O step, and returns its outcome. That is a response or `CallFailure` for each gRPC call, the
+        nested flow's result for `Shielded`, and None for a wait.
+        """
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]

@@ -93,7 +93,7 @@ class _EventBuffer:
         """The resumable position before the first buffered event. `_after` is the position after the last one."""
         self._entered = self._closed = False
         self._unused = threading.Lock()
-        """A lock that the first `with` block acquires and never releases, to detect a second entry."""
+        """Detects a second `with` block on the same watch. The first block acquires this lock and never releases it."""
 
     def _enter_once(self) -> None:
         """Marks the watch as entered. Raises: `RuntimeError` for a second `with` block, which would discard the events

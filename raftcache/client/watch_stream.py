@@ -54,7 +54,7 @@ class _ResumeState:
         """The `authorization` header with which the current stream was opened."""
         self._fragments: list[WatchResponse] = []
         self._silent_seconds = 0.0
-        """The seconds that all calls of `read` together have waited for the next response."""
+        """How long the stream has sent nothing. Only the time spent waiting in `read` counts."""
         self._failing_seconds = 0.0
         """The seconds spent waiting and reconnecting since the watch last received a complete response."""
         self._retry_at = 0.0

@@ -38,7 +38,9 @@ class CallKey:
     name: str
     """The cache key, under which the result is stored and invalidated."""
     variant: str
-    """Tells apart calls that have the same `name`. They have separate results, and are invalidated together."""
+    """The details that `name` leaves out, such as the order of a dict. Calls that differ only in their variant have
+    separate results, but are invalidated together.
+    """
 
 
 def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
@@ -46,7 +48,8 @@ def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
     every process, and different for every other value.
 
     With `sort_dicts`, dicts that differ only in their order get the same text.
-    Raises: `TypeError` if the value, or a part of it, has a type whose whole state is not known.
+
+    Raises: `TypeError` if the value, or a part of it, has an unsupported type, whose state the text might not capture.
     """
     kind = type(value)
     if kind in _SCALARS:

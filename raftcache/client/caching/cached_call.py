@@ -53,7 +53,9 @@ from raftcache.statemachine.model.slots import slot_of
 T = TypeVar("T")
 
 OVERDUE_SECONDS = 3600.0
-"""How long the claim to compute a result is kept after `compute_timeout`, so that a late result can still be stored."""
+"""A caller claims a result before computing it. The claim outlives `compute_timeout` by this long, so that a late
+result can still be stored.
+"""
 POLL_SECONDS_MIN = 0.005
 POLL_SECONDS_MAX = 0.2
 """The longest pause between two polls of a caller that waits for another's result. The pauses double, so they add
@@ -65,8 +67,8 @@ REFRESH_AHEAD_FRACTION = 0.25
 that is read all the time is then computed a third more often.
 """
 COMPUTATIONS_AWAITED_MAX = 2
-"""How many computations by other callers a caller waits for before it computes the result itself. Two allow for one
-computing caller that dies. The limit keeps callers from queueing up if results are never stored.
+"""A caller waits for at most this many computations by others, and then computes the result itself. It is 2 because the
+first computing caller may die. Without a limit, callers would queue up if results are never stored.
 """
 
 _HEADER = Struct(">16s16sd?")
@@ -77,8 +79,8 @@ _FORMAT = b"raftcache memo 3"
 """The version of the storage format. It is part of each result's fingerprint, so results in another format are misses.
 """
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
-"""The `@cached` calls that took the right to compute a result in this `contextvars` context, or in the one that it was
-copied from. Some may have ended since.
+"""The `@cached` calls that took a claim in this `contextvars` context or an ancestor of it. A nested call checks them,
+so that it does not wait for its own caller's claim. Some may have ended since.
 """
 
 
@@ -116,7 +118,9 @@ class ComputeClaim:
     token: bytes
     """The random value that the claim's key must still have when the result is stored."""
     fingerprint: bytes
-    """A hash of the tags' state before the computation. It is stored with the result, to detect invalidations."""
+    """A hash of the invalidation tags' tokens, taken before the computation and stored with the result. Invalidating a
+    tag changes the hash, which makes the result invalid.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,18 +132,20 @@ class _Lookup:
     entry: Entry | None
     tags: list[Entry | None]
     generation: int
-    """The create revision of the first result, if several results share one cache key. It is part of the other results'
-    fingerprints, so deleting the first invalidates them all. It is 0 if `key` holds the first result.
+    """Ties the variants of one cache key to its first result (see `CallKey`). For a further variant, this is the first
+    result's create revision. It goes into the fingerprint, so deleting the first result invalidates all variants. It is
+    0 if `key` holds the first result.
     """
 
 
 class CachedCall:
-    """Performs the cache operations for one call of a `@cached` function. Its user calls `lookup` first, `store` with
-    the computed result after a miss, and `release` in any case. A background refresh calls `claim_refresh` in place of
-    `lookup`.
+    """Performs the cache operations for one call of a `@cached` function.
 
-    The *claim* is a key that gives one caller the right to compute the result. Each invalidation tag has a key with a
-    random *token*, whose deletion invalidates the tag's results.
+    Call `lookup` first. After a miss, compute the result and call `store`. Always end with `release`. A background
+    refresh calls `claim_refresh` in place of `lookup`.
+
+    The *claim* is a key that gives one caller the right to compute the result. Each invalidation tag has a key that
+    holds a random *token*. Deleting that key invalidates the tag's results.
     """
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
@@ -153,15 +159,17 @@ class CachedCall:
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: ComputeClaim | None = None
         self._leases: dict[bytes, int] = {}
-        """Maps each key that this caller may have created to its lease id: first the claim, then the tags' keys."""
+        """The ids of the leases that this caller was granted, by key: first for its claim, then for tag keys."""
         self._detach_operations: dict[bytes, ops.Operation[Any]] = {}
-        """Maps the key of each leased tag token to the operation that detaches it from its lease."""
+        """By tag key, the operation that detaches the tag's token from this caller's lease, so that it outlives the
+        lease.
+        """
         self._awaited_claims: set[int] = set()
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
     @property
     def identity(self) -> tuple[bytes, ...]:
-        """A value that is equal for the calls of one client that have the same cached result and the same tags."""
+        """Identifies this call's cached result and tags within one client. Background refreshes are tracked by it."""
         return (self._key, self._variant, *self._tag_keys)
 
     def lookup(self) -> Flow[CacheHit | None]:
@@ -316,7 +324,7 @@ class CachedCall:
         return self._leases[key]
 
     def _revoke_leases(self) -> Flow[None]:
-        """Revokes this caller's leases, which deletes its claim. The tokens of tags stay."""
+        """Revokes this caller's leases, which deletes its claim. Tag tokens are detached first, so that they survive."""
         for key, lease in list(self._leases.items()):
             if key in self._detach_operations:
                 yield from self._run(self._detach_operations[key])

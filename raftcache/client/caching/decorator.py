@@ -41,7 +41,9 @@ T_co = TypeVar("T_co", covariant=True)
 _LOG = logging.getLogger("raftcache.cached")
 
 REFRESH_BACKOFF_NS = 1_000_000_000
-"""How long a result is not refreshed in the background after a failure, so that hits do not flood a failing database."""
+"""How long background refreshes of a result pause after one has failed. Otherwise cache hits would flood a failing
+database with refreshes.
+"""
 FAILURES_REMEMBERED_MAX = 4096
 """The most failed background refreshes that one function remembers in order to back off. They take about 2 MB."""
 
@@ -175,7 +177,7 @@ def _key_maker(
 
 @dataclass(slots=True)
 class _RefreshRequest:
-    """A call of a `@cached` function that has found an old result, and is to be repeated in the background."""
+    """A request to call a `@cached` function again in the background, because its cached result is old."""
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
@@ -276,7 +278,9 @@ class _FunctionCache:
             self._info.stale_hits += not hit.fresh
 
     def _refresh_in_thread(self, driver: SyncDriver, request: _RefreshRequest) -> None:
-        """Recomputes and stores an old result, unless another caller does so. It logs errors and never raises."""
+        """Replaces an old cached result with a fresh one, unless another caller has claimed that refresh. It logs
+        errors and never raises.
+        """
         try:
             cached_call = self._repeat_call(driver.core, request)
             try:
@@ -290,8 +294,8 @@ class _FunctionCache:
             self._on_refresh_failed(driver.core, request, error)
 
     async def _refresh_in_task(self, driver: AsyncDriver, request: _RefreshRequest) -> None:
-        """Recomputes and stores an old result, unless another caller does so. It logs errors. If it is cancelled, the
-        next caller may compute at once.
+        """Replaces an old cached result with a fresh one, unless another caller has claimed that refresh. It logs
+        errors. Cancellation releases the claim, so the next caller need not wait.
         """
         try:
             cached_call = self._repeat_call(driver.core, request)
@@ -306,9 +310,9 @@ class _FunctionCache:
             self._on_refresh_failed(driver.core, request, error)
 
     def _repeat_call(self, core: ClientCore, request: _RefreshRequest) -> CachedCall:
-        """Returns a new `CachedCall` for the arguments of a background refresh.
+        """Rebuilds a `CachedCall` from the original call's arguments, for a background refresh.
 
-        Raises: `RuntimeError` if they no longer have the key and tags that they had in the original call.
+        Raises: `RuntimeError` if the arguments now give a different cache key or different tags.
         """
         cached_call = self._new_call(core, request.args, request.kwargs)
         if cached_call.identity != request.identity:

@@ -29,12 +29,14 @@ class _Definition:
 
     file: str
     module_load: tuple[object, object]
-    """The globals and the `__spec__` of its module. One of them is a new object when the module is loaded again."""
+    """Identifies one load of the function's module: its globals and its `__spec__`. A reload replaces one of them."""
     parts: list[object]
     """The code and the captured variables of the function and of its wrappers."""
 
     def conflicts_with(self, other: "_Definition") -> bool:
-        """Returns whether the two functions may give different results. Reloading a module causes no conflict."""
+        """Returns whether `other` is a different function of the same name, so that the two must not share cached
+        results. Reloading a module causes no conflict.
+        """
         if self.file != other.file:
             return True
         if any(own is not others for own, others in zip(self.module_load, other.module_load, strict=True)):
@@ -43,7 +45,9 @@ class _Definition:
 
 
 _DEFINITIONS: dict[tuple[Hashable, str, bytes], _Definition] = {}
-"""This process's `@cached` functions with default keys, by (cluster and namespace, name, hash of the source file)."""
+"""The `@cached` functions of this process that have no `key` option, kept to detect name clashes. They are indexed by
+(cluster and namespace, function name, hash of the source file).
+"""
 
 
 def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:

@@ -15,9 +15,11 @@ from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import ConfigError, Unauthenticated
 
 REFRESH_SECONDS: Final = 10.0
-"""How long a client uses the password or token from a caller's function before it calls that function again."""
+"""If the application supplies its password or token through a function, the result is cached for this long."""
 REFUSED_REFRESH_SECONDS: Final = 1.0
-"""The least time between two fetches of a refused secret. It protects the secret store from a busy client."""
+"""While nodes refuse the client's password or token, it is fetched again at most this often. That protects the secret
+store from a busy client.
+"""
 
 
 class AuthorizationHeader:
@@ -44,8 +46,8 @@ class AuthorizationHeader:
         return self._value
 
     def on_failure(self, failure: CallFailure, sent: str) -> None:
-        """Fetches the secret again if the node refused the header `sent`, at most once a second. It marks `failure` as
-        retryable if the header has changed.
+        """Handles a failed call whose header had the value `sent`. If the node refused that, it fetches the secret
+        again, at most once a second. If the header has changed, it marks `failure` as retryable.
         """
         if self._may_change and not failure.retryable and failure.reason == Unauthenticated.reason:
             now_ns = self._clock.monotonic_ns()

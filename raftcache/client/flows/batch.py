@@ -117,7 +117,9 @@ class BatchRun:
         return None
 
     def _next_round(self) -> list[_BatchItem]:
-        """Returns the pending operations that share no key with an earlier pending one."""
+        """Returns the operations to send in the next round. One that shares a key with an earlier pending operation
+        must wait, so that the operations on a key run in order.
+        """
         candidates, keys = [], set[bytes]()
         shard_of = self._core.routes.shard_of
         for item in self._pending:

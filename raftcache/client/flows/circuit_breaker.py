@@ -16,8 +16,8 @@ from raftcache.clock import NS_PER_SECOND, Clock
 CLUSTER_OPEN_SECONDS: Final = 2.0
 """The time between two probes while the circuit of the whole cluster is open. An election takes about as long."""
 SHARD_OPEN_SECONDS: Final = 3.0
-"""The time between two probes while the circuit of a shard is open. It is the longest that the cache stays unused after
-an outage.
+"""The time between two probes while the circuit of a shard is open. After the shard has recovered, the client may still
+refuse calls to it for up to this long.
 """
 PROBE_SECONDS: Final = 1.0
 """The timeout of the request that probes an open circuit. It is enough for a new TLS connection to another continent.
@@ -66,7 +66,9 @@ class CircuitBreaker:
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Opens the circuits of `shards`. If any of them was closed, it also opens the cluster's circuit."""
+        """Opens the circuits of `shards` after a request to them has timed out. It also opens the cluster's circuit,
+        unless all of theirs were open already.
+        """
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)
         for shard in shards:

@@ -63,7 +63,7 @@ _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
     UNAUTHENTICATED: Unauthenticated,
     PERMISSION_DENIED: PermissionDenied,
 }
-"""The error class for each gRPC status code that means, even without details, that the request was not accepted."""
+"""Maps gRPC status codes to error classes. Each of these codes proves by itself that the request was not accepted."""
 
 
 @dataclass(slots=True)

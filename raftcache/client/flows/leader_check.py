@@ -20,10 +20,11 @@ REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
 
 
 def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
-    """Returns True if the endpoint of `call` still reports `leaders`, or does not respond.
+    """Asks the endpoint of a slow write, `call`, whether its shards still have the same leaders. Returns True if they
+    do, or if the endpoint does not respond.
 
-    `leaders` has an item for each shard that `call` writes to. The value is the leader's address at the time when
-    `call` was sent, or None if it was unknown.
+    `leaders` maps each shard that `call` writes to, to its leader's address when `call` was sent, or to None if that
+    was unknown.
     """
     routes, now_ns = core.routes, core.clock.monotonic_ns()
     report = routes.leader_reports.get(call.endpoint)

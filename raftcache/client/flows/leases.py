@@ -139,8 +139,8 @@ class Lease(Generic[Signal]):
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended{why}") from self._refusal
 
     def grant_flow(self) -> Flow[None]:
-        """Requests the lease or lock from the cluster. If the response arrives after a cancelled caller has left, the
-        grant is revoked, because it would block a lock for a whole TTL.
+        """Requests the lease or lock from the cluster. If the caller is cancelled meanwhile, the lease is revoked as
+        soon as it is granted. Otherwise an abandoned lock would stay held for a whole TTL.
         """
 
         def grant() -> Flow[None]:
@@ -152,15 +152,19 @@ class Lease(Generic[Signal]):
         return shielded(grant())
 
     def acquire_flow(self) -> Flow[None]:
-        """Renews the new lease if granting it took so long that a renewal is due. Raises: `LeaseExpired` if it is lost."""
+        """Makes sure that the newly granted lease is usable before its `with` block starts. If the grant took so long
+        that a renewal is due, it renews the lease first.
+
+        Raises: `LeaseExpired` if the lease is already lost.
+        """
         if self._seconds_to_renewal() <= 0:
             yield from self._renew(None)
         self.ensure()
 
     def keep_alive_flow(self) -> Flow[None]:
-        """Renews the lease periodically while its `with` block runs, until it is lost or released, or a node refuses
-        the client's credentials or rights. It then sets `lost`. No step lasts beyond the moment at which the lease
-        counts as lost.
+        """Renews the lease periodically while its `with` block runs. It stops and sets `lost` when the lease is lost or
+        released, or a node refuses the client's credentials or rights. All its waits and requests time out early enough
+        to set `lost` on time.
         """
         try:
             while not (self.lost.is_set() or self._core.closed):
@@ -251,9 +255,8 @@ class Lock(Lease[Signal]):
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: {why}") from self._refusal
 
     def check_not_reentered(self, wanted: Lease[Any]) -> None:
-        """Checks that the holder of this lock would not wait for itself by asking for `wanted`.
-
-        Raises: `LockHeld` if `wanted` is the same lock of the same client.
+        """Raises `LockHeld` if `wanted` is this same lock, requested by the same client. Locks are not reentrant, so
+        the holder would deadlock.
         """
         if isinstance(wanted, Lock) and wanted._core is self._core and wanted._key == self._key:
             raise LockHeld(

@@ -108,7 +108,9 @@ class PipelineState(Generic[F]):
         """Whether the latest operation has failed in a way that another node might avoid."""
 
     def can_enqueue(self) -> bool:
-        """Returns whether the window has room, or the pipeline has ended. In the latter case `enqueue` raises at once."""
+        """Returns whether `enqueue` may be called without waiting. Either the window has room, or the pipeline has
+        ended and `enqueue` will raise.
+        """
         return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
@@ -193,8 +195,8 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Frees the room of `settled` in the window. It is called only after their futures are completed, so that slow
-        callbacks slow down the pipeline.
+        """Stops counting the finished operations `settled` against the window. It is called only after their futures
+        are completed, so that slow callbacks slow down the pipeline.
         """
         self._unfinished -= len(settled)
 

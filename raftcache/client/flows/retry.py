@@ -63,10 +63,12 @@ ATTEMPT_SECONDS_MAX = 2.0
 longer than an election, because a node holds requests while it waits for a new leader.
 """
 SHORT_ATTEMPT_SECONDS = 1.0
-"""The timeout below which an attempt may have had no time to connect: half of the transports' connect timeout."""
+"""An attempt with a shorter timeout than this may have had no time to connect. If it times out, the endpoint's earlier
+error is reported instead. This is half of the transports' connect timeout.
+"""
 RETRY_AFTER_SECONDS_MAX = 1.0
-"""The longest retry delay requested by a node that counts as brief. A call that has no time for a longer delay raises
-the node's error instead of `DeadlineExceeded`.
+"""A node that asks for a longer retry delay than this has a lasting problem, such as a full disk. A call that has no
+time to wait then raises the node's error instead of `DeadlineExceeded`.
 """
 
 
@@ -83,7 +85,7 @@ class ReadCache(Protocol):
         """Returns the counts of hits and misses, and the current size of the cache."""
 
     def close(self) -> None:
-        """Gives all copies back to the cluster, so that no writer waits for them. It blocks for up to half a second."""
+        """Drops all copies and tells the cluster, so that no writer waits for them. It blocks for up to half a second."""
 
 
 class ClientCore:
@@ -253,9 +255,9 @@ class RetryState:
 
     def backoff(self, failure: CallFailure, *, at_once: bool) -> float | None:
         """Returns the seconds to wait before the next attempt, or None to give up. The call gives up if its deadline is
-        too near, all endpoints have failed authentication, or all are Redis ports.
+        too near, if authentication has failed at every endpoint, or if every endpoint speaks Redis instead of gRPC.
 
-        `at_once` says that the next attempt goes to another endpoint; the first such retry needs no pause.
+        `at_once` says that the next attempt goes to another endpoint. The call's first retry then needs no pause.
         """
         if self._unauthenticated_endpoints().issuperset(self._core.options.endpoints) or self._has_only_redis_ports():
             return None
@@ -318,10 +320,10 @@ class RetryState:
         return error
 
     def _unauthenticated_endpoints(self) -> set[str]:
-        """Returns the endpoints at which a certificate was refused, or an empty set if a node has ever served this
-        client.
+        """Returns the endpoints at which a certificate was refused, so that the call can give up early.
 
-        A client that has been served goes on trying: it may have open connections, and certificates may be in renewal.
+        The set is always empty once any node has served this client. Retrying may then succeed: the client may have
+        open connections, and the certificates may be in the middle of a renewal.
         """
         if self._core.routes.table is not None:
             return set()
@@ -340,7 +342,7 @@ class RetryState:
         return failure.error
 
     def _describe_causes(self, cause: RaftCacheError) -> str:
-        """Returns a message that lists the last error of each endpoint, with `cause` as that of the current one."""
+        """Returns a message that lists the last error of each endpoint. `cause` is the current endpoint's error."""
         causes = self._causes | {self.endpoint: cause}
         return "; ".join(
             error.message if endpoint in error.message else f"{endpoint}: {error.message}"

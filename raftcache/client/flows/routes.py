@@ -32,8 +32,8 @@ AVOID_SECONDS = 1.0
 UNRESPONSIVE_SECONDS = 1.75
 """The client avoids an endpoint once attempts have kept timing out there for this long.
 
-The time exceeds the 1.5 s that a transport needs to detect a silent connection. A client that moved on earlier would
-try its dead connections in turn, and never find out that they are dead.
+The time exceeds the 1.5 s that a transport needs to detect a dead connection. With less, the client would switch from
+one dead connection to the next before any of them was detected.
 """
 
 NO_SHARD = -1
@@ -69,18 +69,19 @@ class SlotTable:
 
 @dataclass(slots=True)
 class LeaderReport:
-    """The shards' leaders, as one node has recently reported them. A slow write checks whether its leader has changed,
-    and all slow writes to the same node share this report.
+    """The shards' leaders, as one node has recently reported them. When a write is slow, the client uses this to check
+    whether the leader has changed. All slow writes to the same node share one report.
     """
 
     requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
-    """The endpoint's shard map. During a refresh, it is the previous map if that is still recent, and otherwise None.
+    """The endpoint's shard map. While a new one is being fetched, this is the previous map, or None if there is no
+    recent one.
     """
 
     def is_recent(self, now_ns: int) -> bool:
-        """Returns whether the report is fresh enough to reuse. A fresh report was requested after every write that now
-        counts as slow was sent.
+        """Returns whether the report is fresh enough to reuse. The age limit is half the time after which a write
+        counts as slow, so a fresh report is newer than any slow write that uses it.
         """
         return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
@@ -120,7 +121,8 @@ class ClientRoutes:
         self._timing_out_since_ns: dict[str, int] = {}
         """For each endpoint, the start time of the first attempt that timed out since its last response."""
         self.leader_reports: dict[str, LeaderReport] = {}
-        """The shard map that each endpoint returned when a slow write last checked its leaders."""
+        """The shard map that each endpoint last returned when the client asked it for the leaders during a slow write.
+        """
 
     def shard_of(self, slot: int, *, of_key: bool = True) -> int:
         """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative.
@@ -134,7 +136,7 @@ class ClientRoutes:
         return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
 
     def lists(self, shard: int) -> bool:
-        """Returns whether the client's shard map lists `shard`. A map from after the shard's split does not."""
+        """Returns whether the client's shard map lists `shard`. A shard leaves the map when it is split."""
         table = self.table
         return table is not None and shard in table.replicas
 
@@ -180,8 +182,8 @@ class ClientRoutes:
         return endpoint
 
     def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """Picks an available endpoint for `shard`. Direct routing prefers the leader, unless the read is `stale`, and
-        then any replica.
+        """Picks an available endpoint for `shard`. With direct routing, the first choice is the leader, and the second
+        a random replica. A `stale` read goes straight to a random replica.
         """
         failed = self._failed_ns
         if self._direct and shard != NO_SHARD:

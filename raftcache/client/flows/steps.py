@@ -60,12 +60,14 @@ class ClientCall:
     connect.
     """
     repeatable: bool = False
-    """Whether the request may safely be sent again. If so, the call fails as soon as its connection misses a PING."""
+    """Whether the request is safe to retry. If so, the call gives up as soon as its connection misses a PING. Other
+    calls wait for a grace period.
+    """
     read_only: bool = False
     """Whether the request changes no key, so that an unknown outcome costs nothing but a retry."""
     recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
-    """Creates a flow that the driver runs periodically while the call is slow. If that flow returns False, the call
-    fails as timed out.
+    """A check whether a slow call is still worth waiting for. The driver runs it periodically. If it returns False, the
+    call fails as timed out.
     """
     traceparent: str = field(default_factory=current_traceparent)
     """The W3C trace context of the caller's current span; empty if the application does not trace."""

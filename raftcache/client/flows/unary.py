@@ -205,8 +205,10 @@ def stamp(message: Any, reserved: ReservedSequence) -> None:
 
 
 def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, *, writes: bool, unknown: bool) -> None:
-    """Ends a failed call if the client was closed meanwhile. Raises: `AmbiguousResult` if a write may have been
-    applied, and otherwise `ClientClosed`.
+    """Ends a failed call if the client was closed meanwhile. `unknown` says that an attempt already has an unknown
+    outcome.
+
+    Raises: `AmbiguousResult` if a write may have been applied, and otherwise `ClientClosed`.
     """
     if core.closed:
         if writes and (unknown or not failure.definite):
@@ -218,8 +220,8 @@ def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, 
 
 
 def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure | None]:
-    """Fetches and stores the shard map. Returns the failure, if any, that keeps the caller's request from being sent. A
-    failed fetch is ignored if the client has an older map.
+    """Fetches and stores the shard map. Returns None if the caller can now send its request, and otherwise the failure.
+    A failed fetch is ignored if the client has an older map.
     """
     routes = core.routes
     # Other calls use the old map meanwhile, if there is one.

@@ -71,8 +71,8 @@ class LocalCache:
 
 @atexit.register
 def _close_all() -> None:
-    """Closes the caches of a program that exits without closing its clients, so that no writer waits for them. In a forked
-    child it disables the inherited caches, because only the parent hears of writes.
+    """Closes all open caches. It runs at exit, so that no write waits for a client that is gone. It also runs in a
+    forked child, whose inherited copies would go stale because only the parent receives recalls.
     """
     for cache in list(_OPEN_CACHES):
         cache.close()

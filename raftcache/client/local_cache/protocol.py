@@ -123,7 +123,7 @@ class CacheProtocol:
         return min([delegation.extend_at for delegation in self._by_id.values()], default=math.inf)
 
     def end_all(self, reason: str) -> None:
-        """Ends all delegations of this node. The statistics list the resulting misses under `reason`."""
+        """Ends all delegations that the node has granted. The statistics count the resulting misses under `reason`."""
         for delegation in list(self._by_id.values()):
             self._end(delegation, reason)
 
@@ -142,7 +142,9 @@ class CacheProtocol:
         self._outbox.append(request)
 
     def _end(self, delegation: HeldDelegation, reason: str) -> None:
-        """Drops the copies of `delegation` and queues its release. Resulting misses count under `reason`."""
+        """Drops the copies of `delegation`, and queues a request that gives it back to the node. The statistics count
+        the resulting misses under `reason`.
+        """
         delegation.until = -math.inf
         del self._by_id[delegation.id], self._by_shard[delegation.shard]
         for key in [*sorted(delegation.keys), *delegation.fetching]:

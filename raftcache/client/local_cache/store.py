@@ -26,7 +26,9 @@ NOTES_PERCENT: Final = 20
 """The share of a cache's memory that is set aside for remembering why keys are not cached."""
 NOTES_MAX: Final = 1 << 17
 SECOND_MISS_SECONDS: Final = 10.0
-"""A key is cached if it is missed twice within this time. Caching colder keys would mostly delay their writers."""
+"""A key is cached after two cache misses within this time. Caching a rarely read key gains little, and makes its
+writers wait for recalls.
+"""
 UNREAD_SECONDS_MAX: Final = 60.0
 """A cached key is dropped if it was not read for this long, so that it stops counting against the node's limits."""
 MADV_WIPEONFORK: Final = 18
@@ -36,7 +38,9 @@ SECOND_CHANCES_MAX: Final = 16
 
 
 class HeldDelegation:
-    """This client's delegation for one shard, and the changes that it must still report to the leader."""
+    """This client's delegation for one shard. It queues the keys to fetch, and the dropped and read keys to report to
+    the shard's leader.
+    """
 
     def __init__(self, number: int, shard: int, now: float) -> None:
         self.id = number
@@ -112,7 +116,7 @@ def _flag_cleared_by_fork() -> mmap.mmap | bytearray:
 
 
 class CopyStore:
-    """The keys that one client has cached, within a limit on memory, and why it has not cached others."""
+    """The keys that one client has cached, within a limit on memory. It also records why other keys were not cached."""
 
     def __init__(self, bytes_max: int, now: Callable[[], float]) -> None:
         """`now` must return the seconds of a monotonic clock that keeps running while the machine is suspended."""
@@ -155,7 +159,7 @@ class CopyStore:
         self._is_enabled[0] = 0
 
     def on_miss(self, key: bytes) -> bool:
-        """Counts a miss of `key` under its cause, and returns whether to fetch a copy now."""
+        """Counts a cache miss of `key` in the statistics, and returns whether this read should fetch a copy to cache."""
         now, copy = self.now(), self._copies.get(key)
         if copy is not None:
             is_lapsed = -math.inf < copy.delegation.until <= now
@@ -170,7 +174,7 @@ class CopyStore:
         return now >= fetch_from
 
     def note(self, key: bytes, reason: str, wait_seconds: float = 0.0) -> None:
-        """Remembers why `key` is not cached, and that a read of it may fetch a copy after `wait_seconds`."""
+        """Records the `reason` why `key` is not cached. After `wait_seconds`, a read may try to cache it again."""
         if len(self._notes) >= self._notes_max:
             self._older_notes, self._notes = self._notes, {}
         self._notes[hash(key)] = (reason, self.now() + wait_seconds)
@@ -203,7 +207,7 @@ class CopyStore:
             self._by_text[key.decode()] = copy
 
     def _evict_one(self) -> None:
-        """Drops roughly the least recently read key from the cache. It must be missed twice to be cached again."""
+        """Evicts one key, in approximate LRU order. That key is cached again only after two cache misses."""
         for _ in range(SECOND_CHANCES_MAX):
             oldest = next(iter(self._copies.values()))
             if not oldest.is_read:

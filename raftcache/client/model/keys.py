@@ -69,7 +69,7 @@ def shorten_name(name: str) -> bytes:
 
 
 def tag_key(tag: str, prefix: str = "") -> bytes:
-    """Returns the key that holds the token of a `@cached` tag. Deleting it invalidates all results with that tag."""
+    """Returns the key that stands for a `@cached` tag. Deleting the key invalidates all results with that tag."""
     return prefix.encode() + b"cached-tag:" + shorten_name(tag)
 
 

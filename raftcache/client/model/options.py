@@ -211,10 +211,10 @@ def tls_of(url: ClientUrl) -> Tls | None:
 
 
 def complete_credentials(given: Credentials, endpoints: tuple[str, ...], environ: Mapping[str, str]) -> Credentials:
-    """Returns the credentials `given`, completed from the environment variables if they lack a user or a secret.
+    """Returns the `given` credentials, with a missing user or secret filled in from the environment variables.
 
-    If RAFTCACHE_ENDPOINTS is set, the environment's credentials are used only if that variable lists all of
-    `endpoints`, because they are meant for the listed nodes. Raises: `ConfigError`.
+    If RAFTCACHE_ENDPOINTS is set, the environment's credentials are meant only for the nodes that it lists. They are
+    then ignored unless it lists all of `endpoints`. Raises: `ConfigError`.
     """
     if given.token or (given.user and given.password):
         return given

@@ -46,7 +46,7 @@ that could not connect. If grpcio changes these texts, the outcome of such a cal
 CONNECT_SECONDS: Final = 1.5 * reconnect.CONNECT_SECONDS
 FAILOVER_DELAY_SECONDS: Final = 1.5 * reconnect.FAILOVER_DELAY_SECONDS
 """How long a call waits for a connection before it tries another endpoint. This and `CONNECT_SECONDS` are longer than
-in `reconnect`, because a health check adds one round trip to the two or three of connecting.
+in the module `reconnect`: connecting takes two or three round trips, and the health check here adds one.
 """
 
 OPTIONS: Final = (

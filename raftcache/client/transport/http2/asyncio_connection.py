@@ -209,7 +209,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def _on_silent(self) -> None:
-        """Reports a missed PING to the channel, and schedules a write, which closes the socket if no call is left."""
+        """Tells the channel that the node has not answered a PING. The socket closes soon if no call is left."""
         self.channel.on_silent(self)
         self.schedule_write()
 

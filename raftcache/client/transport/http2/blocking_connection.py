@@ -53,8 +53,8 @@ class BlockingConnection(ConnectionState):
         self.socket = connected
         self.closed = False
         self.polled = False
-        """Whether a background thread is polling the socket. If so, `close` leaves the descriptor open for that thread
-        to close, because its number could be reused.
+        """Whether a background thread is polling the socket. If so, `close` leaves it to that thread to close the
+        descriptor. Otherwise the thread could poll a descriptor number that has been reused.
         """
         self.unsent: bytes | memoryview = b""
         """The outgoing bytes that the socket has not accepted yet."""

@@ -48,12 +48,12 @@ CONNECTIONS_MAX: Final = CHECKED_OUT_MAX + 4
 wait.
 """
 IDLE_SECONDS_MAX: Final = 60.0
-"""A connection that was idle for this long is not used again. It acknowledges no PING while idle, so the node closes it
-20 s later.
+"""A connection that was idle for this long is not used again. Nothing reads an idle connection, so the node's PING goes
+unanswered, and the node closes it 20 s later.
 """
 RECENT_NS: Final = 10 * NS_PER_MS
-"""If a connection has received bytes within this time, a read skips the check that it is still open. The check is a
-system call, and a read that meets a closed connection is simply retried.
+"""A read-only call assumes that a connection is still open if it has received bytes within this time. That saves a
+system call, and if the connection is closed after all, the call is simply retried.
 """
 _CLIENT_CLOSED: Final = "the client was closed"
 
@@ -99,8 +99,8 @@ class BlockingPool:
     # --- Checked-out connections --------------------------------------------------------------------------------------
 
     def checkout(self, now_ns: int, *, read_only: bool = False) -> BlockingConnection | None:
-        """Returns an idle connection for the exclusive use of the calling thread, which must return it with `checkin`.
-        `now_ns` is the monotonic time, and `read_only` says that the connection is wanted for one read.
+        """Returns an idle connection for the exclusive use of the calling thread, which must give it back with
+        `checkin`. `now_ns` is the monotonic time. `read_only` says that it is for one read-only call (see `RECENT_NS`).
 
         Returns None if no connection is idle or too many are checked out. The caller then uses `submit`.
         """
@@ -123,7 +123,7 @@ class BlockingPool:
                 return connection
 
     def checkin(self, connection: BlockingConnection) -> None:
-        """Returns a checked-out connection to the pool. It must have no calls on it, and may be closed."""
+        """Gives a checked-out connection back to the pool. It must carry no calls, but may already be closed."""
         with self.lock:
             self._checked_out.discard(connection)
             self._make_idle(connection)
@@ -192,8 +192,8 @@ class BlockingPool:
             self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     def _update_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Runs `change` on a shared connection and wakes its thread, so that the calls of many threads leave in one
-        write. If `change` raises, the connection is closed.
+        """Runs `change`, which may queue frames on a shared connection, and wakes the connection's thread to send them.
+        So the calls of many threads share one socket write. If `change` raises, the connection is closed.
         """
         try:
             change()
@@ -298,7 +298,9 @@ class BlockingPool:
         return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:
-        """Marks the endpoint as unresponsive, and the idle connections of all pools as unusable."""
+        """Handles a connection whose PING went unanswered. It marks the endpoint as unresponsive, and stops the reuse
+        of the connections that are idle now, in all pools.
+        """
         self._context.silence_ns = self._clock.monotonic_ns()
         self._history.unresponsive = True
 

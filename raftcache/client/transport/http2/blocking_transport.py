@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 WAITING_CHECK_SECONDS: Final = 0.1
 """How often a call without a connection checks whether it has waited too long for one."""
 _INTERRUPTED: Final = "the caller was interrupted"
-"""Why a connection is closed after a signal handler or a gevent timeout has raised, perhaps in the middle of
-a frame.
+"""The reason given for closing a connection when a signal handler or a gevent timeout raises during a call. The
+exception may have cut a frame short.
 """
 
 
@@ -50,7 +50,8 @@ class BlockingTransport:
         weakref.finalize(self, _disconnect, self._pools, self._process_id)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        """Sends a call, and returns the response message or a `CallFailure`. `run` runs the flows of `call.recheck`.
+        """Sends a call, and returns the response message or a `CallFailure`. While the response is late, `run` executes
+        `call.recheck`, which decides whether to keep waiting.
 
         Raises: `ConfigError` if the TLS files cannot be used; `InheritedCall` in a forked child.
         """
@@ -167,7 +168,9 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
-        """Fails the call as timed out if its deadline has passed, or its recheck finds that the leader has changed."""
+        """Fails the call as timed out if its deadline has passed. It does so earlier if the periodic `call.recheck`,
+        which `run` executes, finds that the shard's leader has changed.
+        """
         if one.connection is None:
             one.pool.check_waiting()
         now_ns = self._clock.monotonic_ns()
@@ -214,8 +217,8 @@ class _BlockingCall(PendingCall):
         self.call = call
         self.pool = pool
         self.deadline_ns = self.due_ns = now_ns + int(call.timeout * NS_PER_SECOND)
-        """The monotonic time at which the call times out. `due_ns` is the time of its next recheck, or else this
-        deadline.
+        """`deadline_ns` is the monotonic time at which the call times out. `due_ns` is when `call.recheck` next decides
+        whether to keep waiting, or else the deadline.
         """
         if call.recheck is not None:
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))

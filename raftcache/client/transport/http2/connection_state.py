@@ -128,7 +128,9 @@ class ConnectionState:
         self.schedule_write()
 
     def end(self, why: str, error_class: type[RaftCacheError] = Unavailable) -> None:
-        """Queues a GOAWAY and fails all calls, with the reason `why` unless the connection had ended before."""
+        """Queues a GOAWAY and fails all calls with the reason `why`. Unsent calls get an `error_class`. A connection
+        that has already ended keeps its first reason.
+        """
         if not self.ended:
             self.ended, self.error_class = why, error_class
         self._on_events(self.http2.end(NO_ERROR, ""))

@@ -42,8 +42,8 @@ STREAM_WINDOW: Final = 1 << 20
 grows for a message that is known to be larger.
 """
 UNREPEATABLE_GRACE_SECONDS: Final = 20.0
-"""How long a call that must not be sent twice keeps waiting after its connection has missed a PING. Only its response
-can tell its outcome.
+"""How much longer a call that is unsafe to retry waits once the node has failed to answer a PING. Giving up would leave
+the call's outcome unknown.
 """
 
 _AGENT: Final = f"raftcache-python/{VERSION}"
@@ -105,7 +105,7 @@ class Exchange:
         self.can_fail_over = False
         """Whether another endpoint could serve the call. If so, it fails early when its endpoint is slow to connect."""
         self.grace_seconds = 0.0
-        """How long the call keeps waiting after its connection has missed a PING."""
+        """How much longer the call waits for its response once the node has failed to answer a PING in time."""
         self.done = False
         """Whether the call has its outcome or was abandoned."""
         self.deadline_bucket = 0

@@ -41,7 +41,7 @@ class DialFailure:
 
 
 UNRESPONSIVE: Final = DialFailure(f"no connection within {FAILOVER_DELAY_SECONDS:g} s")
-"""The failure of calls that fail over to another endpoint instead of waiting for a slow connection."""
+"""The error for a call that stops waiting for a slow connection attempt, in order to try another endpoint."""
 
 
 class DialHistory:

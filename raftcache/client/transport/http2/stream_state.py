@@ -41,13 +41,13 @@ class StreamState(Exchange):
         """The W3C trace context of the span in which the stream was opened, or empty if there was none."""
         self._messages: deque[bytes] = deque()
         self._unread = 0
-        """The total bytes of the received messages that the user has not read."""
+        """The total bytes of the received messages that `take` has not returned yet."""
         self._ended = False
         """Whether the stream has ended, so that no more messages will arrive."""
         self._queued_before_connect: list[bytes] = []
         """Messages that were queued before the stream had a connection."""
         self._ending = False
-        """Whether the user has said that it has no more messages to send."""
+        """Whether `end` was called, so that no more messages can be queued."""
 
     def on_readable(self) -> None:
         """Tells the subclass that a message may have arrived, or the stream may have ended."""

@@ -24,7 +24,8 @@ class ReloadableTls:
     def reload(self) -> bool:
         """Rebuilds the SSL context if the certificate files have changed, and returns whether it did.
 
-        The old context stays while the files do not fit together, because they are replaced one after the other.
+        It keeps the old context if the files cannot be loaded, as when the certificate has been replaced and its key
+        not yet.
         """
         seen = self._file_versions()
         if seen == self._loaded_versions:
