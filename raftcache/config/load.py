@@ -48,9 +48,9 @@ DERIVED_LIMITS = (
     ("limits", "in_flight_bytes_max"),
     ("storage", "segment_bytes"),
 )
-"""The `(section, key)` of each limit that must fit the largest value, transaction or response. These limits are raised
-automatically, so that an operator needs one setting and never an internal one. Each is listed after those on which its
-minimum depends.
+"""The `(section, key)` of each limit that must have room for the largest value, transaction or response. These limits
+rise automatically, so an operator who allows larger values changes only one setting. A limit is listed after the limits
+that it depends on.
 """
 
 Value = str | int | float | bool
@@ -69,7 +69,7 @@ _WHAT_TO_USE = {
         "it on (see `raftcache help access-control`)"
     ),
 }
-"""Advice for the settings that were removed or that people expect, by a pattern of their names."""
+"""Maps patterns of setting names that do not exist (removed, or often guessed) to advice on what to use."""
 
 _CLUSTER_PREFIXES = ("cluster", "replicas", "read-leases", "heal", "balance", "split", "client-cache", "jobs")
 """The first words of the names of cluster settings. They are repeated here because a higher layer declares those

@@ -17,8 +17,8 @@ from raftcache.net.addresses import format_address, parse_address
 NODES_DIRECTORY = "nodes"
 """The subdirectory of the host's data directory that holds the data directories of nodes 2 and up."""
 LOG_SEGMENTS_MIN = 8
-"""The minimum number of segments in one node's share of the host's log limit. It is twice the least that works, so that
-the node is not busy with checkpoints.
+"""The fewest WAL segments that each node gets when a host's limit on log size is divided among its nodes. Half as many
+would work, but the node would keep taking checkpoints to free segments.
 """
 
 
@@ -47,9 +47,9 @@ class HostedNode:
         )
 
     def siblings(self) -> dict[str, str]:
-        """Returns the peer addresses of the host's other nodes by name if this is node 1, and otherwise nothing.
+        """Returns `{name: peer address}` for the host's other nodes if this is node 1, and otherwise an empty dict.
 
-        Node 1 listens on the host's peer address, so it tells `init`, `node join` and `status` about the others.
+        `init`, `node join` and `status` reach node 1 at the host's peer address, and learn of the others from it.
         """
         others = [hosted.config() for hosted in hosted_nodes(self.host)[1:]] if self.number == 1 else []
         return {each.node.name: advertised(each.listen, "peer") for each in others}

@@ -286,7 +286,7 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_redis_tls(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each Redis port that `tls.cert` leaves out, although it secures the gRPC port."""
+    """If `tls.cert` has a certificate for the gRPC port, yields a violation for each Redis port that it omits."""
     named = parse_per_port(config.tls.cert)
     if named.get("client") and ALL_PORTS not in named:
         for port in ("redis", "redis_cluster"):
