@@ -86,7 +86,7 @@ class Controller:
         return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
 
     def stop(self) -> None:
-        """Stops the parts. Their rounds in progress will change nothing."""
+        """Stops the controller's parts. Unfinished rounds of balancing or quota allocation then have no effect."""
         parts, self.parts = self.parts, None
         if parts is not None:
             parts.quota_allocator.stop()
@@ -94,7 +94,9 @@ class Controller:
                 parts.balancer.stop()
 
     def _follow_term(self) -> ControllerParts | None:
-        """Returns the parts of the current term, replacing older ones, or None if this node does not lead."""
+        """Returns the controller's parts, or None if this node does not lead the catalog. In each new term, the old
+        parts are stopped and new ones are built.
+        """
         env, registry = self._env, self._registry
         catalog = registry.local(CATALOG_SHARD)
         term = catalog.raft.term if catalog is not None and catalog.is_leader else None

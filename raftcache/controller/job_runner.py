@@ -37,8 +37,8 @@ finish.
 """
 
 SHORT_RETENTION_MS: Final = 30_000
-"""The longest time that a split's closed parent is kept if it has a replica on a leaving or full node. Clients stop
-retrying sooner.
+"""The longest time that a split's closed parent is kept if it has a replica on a leaving or full node. That is still
+longer than clients keep retrying their writes to the parent.
 """
 
 COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
@@ -76,16 +76,16 @@ class JobRunner:
         self._unable_since_ns: dict[NodeId, int] = {}
         """For each node that is out of space or whose disk hangs, the monotonic time at which that was first seen."""
         self._blocked_since_ns: dict[tuple[ShardId, NodeId], int] = {}
-        """By `(shard, receiving node)`, the monotonic time since which the shard's leader has been unable to copy the
-        new replica.
+        """The monotonic time at which each move, `(shard, receiving node)`, became blocked. A move is blocked while the
+        shard's leader cannot copy the shard to that node.
         """
         self._leading: dict[tuple[int, NodeId], int] = {}
         """The number of shards that a draining node still leads, by `(job id, node)`."""
         self._closed_since_ns: dict[ShardId, int] = {}
         """For each listed shard that a split has closed, the monotonic time at which that was first seen."""
         self._idle_inputs: tuple[int, NodeConditions] | None = None
-        """The metadata epoch and node conditions with which no job could advance. Jobs are not examined again until one
-        of them changes.
+        """The metadata epoch and the node conditions at the last step in which no job could advance. Jobs are not
+        examined again until the epoch or the conditions change.
         """
         self._writing = False
 
@@ -123,8 +123,8 @@ class JobRunner:
             observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata, receivers: ReceiverInfo) -> NodeConditions:
-        """Returns what jobs need to know about the nodes, with the field `now_ms` left at 0. It also asks draining
-        nodes how many shards they lead.
+        """Returns the state of the nodes that jobs depend on, such as which are live, full or stuck. Its `now_ms` is
+        not filled in yet. It also asks draining nodes how many shards they still lead.
         """
         network, now_ns = self._env.network, self._env.clock.monotonic_ns()
         live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
@@ -163,8 +163,11 @@ class JobRunner:
         )
 
     def _retention_over(self, metadata: ClusterMetadata, full: set[NodeId], now_ns: int) -> set[ShardId]:
-        """Returns the shards that have been closed for at least `split.retention`, counted from when this leader first
-        saw them closed. The time is monotonic, so a wrong wall clock cannot remove a shard early.
+        """Returns the shards that have been closed for `split.retention`, and so may be removed. A shard with a replica
+        on a leaving or `full` node waits at most `SHORT_RETENTION_MS`.
+
+        The time counts from when this leader first saw the shard closed. It is monotonic, so a wrong wall clock cannot
+        remove a shard early.
         """
         before, self._closed_since_ns, over = self._closed_since_ns, {}, set()
         for shard in metadata.shards.values():
@@ -181,8 +184,8 @@ class JobRunner:
     def _blocked_for_long(
         self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
-        """Updates `_blocked_since_ns`, and returns `(shard, receiving node)` for each move whose replica the leader has
-        been unable to copy for `GIVE_UP_AFTER_NS`.
+        """Returns the moves, as `(shard, receiving node)`, that have been blocked for `GIVE_UP_AFTER_NS`. `blocked`
+        has, for each shard, the nodes to which its leader cannot copy it now. It also updates `_blocked_since_ns`.
         """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():

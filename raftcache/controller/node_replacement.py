@@ -73,14 +73,16 @@ class NodeReplacement:
         self._metadata.update(transform, partial(self._invite, found.entry))
 
     def _report_address_taken(self, listed: NodeMetadata, reason: str) -> None:
-        """Logs `address_taken` once, unless the member's entry has changed since its address was probed."""
+        """Logs, once per member, that another node answers at the address of the member `listed`. It logs nothing if
+        the member's metadata has changed since the probe.
+        """
         if listed.node not in self._reported and self._registry.metadata.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
     def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Invites the node `entry` to join the cluster if the updated metadata, `outcome`, expects it to replace a
-        member. A later tick repeats a lost invitation.
+        """Invites the new node that `entry` describes to join the cluster, if it is recorded as a member's successor.
+        `outcome` is the updated cluster metadata, or the update's error. A later tick repeats a lost invitation.
         """
         if isinstance(outcome, ClusterMetadata) and is_expected_successor(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))

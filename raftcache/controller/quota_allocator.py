@@ -52,12 +52,12 @@ ROUND_TICKS: Final = 3
 lower a share, one to raise the other.
 """
 HOLDINGS_PER_TICK: Final = 64
-"""The pause between two rounds of quota allocation grows by `shards * namespaces
-HOLDINGS_PER_TICK` ticks. That keeps the allocator's share of CPU time constant.
+"""A holding is a pair of a shard and a namespace. The pause between two rounds of quota allocation grows by one tick
+for this many holdings, which keeps the allocator's share of CPU time constant.
 """
 HOLDINGS_PER_STEP: Final = 1024
-"""After dividing limits for this many pairs of shard and namespace, the allocator lets the event loop run. It always
-finishes a namespace first.
+"""The allocator lets the event loop run after it has computed about this many quota shares, one for each shard and
+namespace. It pauses only between namespaces.
 """
 SHARDS_PER_STEP: Final = 128
 """The number of shards whose allocations are compared and sent in one event-loop iteration."""
@@ -72,7 +72,7 @@ class UsageRound:
     """The nodes that have neither responded nor timed out yet."""
     reports: list[ReplicaUsageReport]
     shards: int
-    """The number of shards that owned slots when the round began. With fewer reports it is not complete."""
+    """The number of shards that owned slots when the round began. A complete round has that many reports."""
     allocating: bool = False
     """Whether the allocator has begun to compute allocations. The round then accepts no more reports."""
 

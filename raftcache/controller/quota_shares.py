@@ -116,8 +116,8 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
-    """Returns the quota that each shard needs: its usage, plus the size of its recently refused write if that still
-    fits within `limit`. Shards with the smallest shortfall come first.
+    """Returns the quota that each shard needs: its usage, plus the size of its recently refused write while the total
+    stays within `limit`. The writes that missed their shares by the least get room first.
     """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)

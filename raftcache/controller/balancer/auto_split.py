@@ -45,8 +45,8 @@ class AutoSplitter:
         self._stats = stats
         self._seen = SplitObservations()
         self._age_ms: dict[ShardId, int] = {}
-        """The age of each shard's cached split points. They are fetched again only at the age `balance.after`, because
-        a leader needs some milliseconds to find them.
+        """The age of each shard's cached split points. They are reused until they are `balance.after` old, because
+        finding them costs a leader some milliseconds.
         """
 
     def run_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int, *, is_balanced: bool) -> bool:

@@ -53,8 +53,8 @@ ROUNDS_PER_WAIT: Final = 4
 therefore make rounds more frequent.
 """
 PAUSES_PER_SLICE: Final = 16
-"""How many decisions and pauses the planner may yield in one event-loop iteration. That takes a few milliseconds with
-100 nodes.
+"""How often the planner, a generator, may yield in one event-loop iteration, with or without a decision. That takes a
+few milliseconds with 100 nodes.
 """
 
 
@@ -97,7 +97,7 @@ class Balancer:
     ) -> None:
         """`away_ms` says how long each disconnected node has been unreachable already."""
         self.notices: list[str] = []
-        """The last round's messages for `raftcache status` about what the balancer should do and cannot."""
+        """The reasons why the last round could not make a needed change. `raftcache status` shows them."""
         self.receivers = ReceiverInfo()
         self._env = env
         self._registry = registry
@@ -105,8 +105,8 @@ class Balancer:
         self._stats = ClusterStats(away_ms)
         self.splits = AutoSplitter(env, metadata, self._stats)
         self._is_balanced = False
-        """Whether the last round was free to balance, and found nothing to do. A round is free if no job is open, no
-        operator is active, and every node is `STEADY` or `DEAD`.
+        """Whether the last round found nothing to do although nothing held it back: no job was open, no operator was
+        active, and every node was `STEADY` or `DEAD`.
         """
         self._passed_ms = 0
         """The time since the last balancing round began."""
@@ -118,8 +118,8 @@ class Balancer:
         that somebody else is changing the cluster.
         """
         self._quiet_ms = 0
-        """The time since a node last joined or left, or a job last changed or was open. The balancer's own jobs do not
-        count.
+        """How long operators have left the cluster alone: no node has joined or left, and no job has changed or been
+        open, except the balancer's own.
         """
         self._stopped = False
 
@@ -190,7 +190,7 @@ class Balancer:
             self._apply_plan(planned)
 
     def _apply_plan(self, planned: _Plan) -> None:
-        """Writes the plan's steps to the cluster metadata, and logs its new notices."""
+        """Writes the plan's steps to the cluster metadata, and logs any new reasons why the balancer is blocked."""
         for reason in planned.notices:
             if reason not in self.notices:
                 self._env.observer.event("balancer_blocked", reason=reason)
@@ -202,7 +202,9 @@ class Balancer:
             self._metadata.update(transform, partial(self._on_written, planned))
 
     def _on_written(self, planned: _Plan, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Ends the round, and logs the new preferred leaders. Moves and cancels are logged as jobs."""
+        """Ends the round after the attempt to write its plan to the cluster metadata. It logs only the changes of a
+        shard's preferred leader; replica moves and cancellations are logged as jobs.
+        """
         self._in_round = False
         if isinstance(outcome, RaftCacheError):
             return

@@ -26,8 +26,8 @@ ROUNDS_TO_FAIL: Final = 3
 a lost message or a checkpoint.
 """
 DOUBLINGS_MAX: Final = 5
-"""The cap on an exponential backoff. Each failure doubles how long a node must be healthy to count as steady, up to 32
-times `balance.after`. Its failures are forgotten once it has been healthy for twice that maximum.
+"""The most doublings of the time that a node must stay healthy to become `NodeHealth.STEADY`. Each failure doubles it,
+up to 32 times `balance.after`. The failures are forgotten once the node has been healthy for twice that maximum.
 """
 LAGGING_PERCENT: Final = 25
 """A node is lagging if its stall time exceeds the median node's by this many percentage points. Stall time is the share
@@ -58,7 +58,9 @@ class NodeStats:
     bad_rounds: int = 0
     """The number of consecutive rounds in which the node was silent or slow."""
     failures: int = 0
-    """The number of the node's recent failures. Each one doubles how long it must be healthy to count as steady."""
+    """The number of the node's recent failures. Each doubles how long the node must stay healthy to become
+    `NodeHealth.STEADY`.
+    """
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
@@ -90,7 +92,7 @@ class NodeStats:
         self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
     ) -> None:
         """Records the node's `report`, which is None if it did not respond. `passed_ms` is the time since the last
-        round, and `usual_percent` the `lost_percent` of the median node.
+        round. `usual_percent` is the share of time that the median node's event loop lost to stalls.
         """
         well = False
         if report is None:
@@ -120,7 +122,7 @@ class ShardStats:
     report: ShardLoad
     """The latest report of the shard's newest leader."""
     at_ms: int
-    """The time of that report, by the monotonic clock of the shard's leader."""
+    """When `report` was made, by the monotonic clock of the shard's leader."""
     round: int
     """The number of the balancing round in which the shard's leader last reported."""
     load: float = 0.0
@@ -154,8 +156,8 @@ class ClusterStats:
                     self._measure(led, report.at_ms, settings.balance_after_ms)
 
     def forget_unserved(self, metadata: ClusterMetadata) -> None:
-        """Forgets the shards that a split is filling, has closed or has removed. Their sizes and request rates say
-        nothing about what clients use.
+        """Forgets the data shards that own no slots: a split's filling children, and closed or removed parents. Their
+        sizes and request rates say nothing about what clients use.
         """
         served = metadata.owners()
         self.shards = {shard: each for shard, each in self.shards.items() if shard in served or shard == CATALOG_SHARD}

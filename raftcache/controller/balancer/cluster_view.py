@@ -14,7 +14,7 @@ class NodeHealth(Enum):
     """How far the balancer can rely on a node, judged by its recent load reports."""
 
     STEADY = "steady"
-    """The node has been healthy for `balance.after`, or for longer if it failed recently."""
+    """The node has been healthy for long enough. That takes `balance.after`, or longer after a recent failure."""
     UNPROVEN = "unproven"
     """The node responds, but it has not been healthy for long enough, or it is slow."""
     LAGGING = "lagging"
@@ -37,7 +37,7 @@ class NodeView:
     accepts_replicas: bool = True
     """Whether the node may get replicas and leaderships: it is not drained, and it accepts writes."""
     leaving: bool = False
-    """Whether a decommission or replacement is moving the node's replicas, so that the balancer must not heal them."""
+    """Whether the node is being decommissioned or replaced. That job moves its replicas, so the balancer must not."""
     suspect: bool = False
     """Whether a replica failed on this node recently, so that it gets replicas only as a last resort."""
     cpu_percent: int = 0
@@ -81,7 +81,7 @@ class CancelMove:
 
 @dataclass(slots=True, frozen=True)
 class BalancerBlocked:
-    """A notice that the balancer should act and cannot. The reason tells operators what would help."""
+    """A notice that the balancer cannot make a change that is needed. `reason` tells operators what would help."""
 
     reason: str
 
@@ -102,15 +102,15 @@ class ShardView:
     load: int = 0
     """The shard's requests per second."""
     busy: bool = False
-    """Whether the shard has a membership change queued or in progress, or an operator has recently cancelled the
-    balancer's move.
+    """Whether the planner must not start a move of this shard: a membership change is queued or in progress, or an
+    operator has recently cancelled the balancer's move.
     """
     moving: MoveReplica | None = None
     """The shard's queued or running replica move, if the balancer submitted it."""
     operator_placed: bool = False
     """Whether an operator has recently placed the shard's replicas, so that balancing leaves them alone."""
     stopped: tuple[NodeId, ...] = ()
-    """The nodes that respond, but whose voter of this shard has been stopped for `heal.after`."""
+    """The live nodes on which this shard's voter has been stopped for at least the duration `heal.after`."""
     blocked: dict[NodeId, str] = field(default_factory=dict)
     """The live nodes to which the shard's leader cannot copy a replica, each with the reason in words."""
     slots: int = 0

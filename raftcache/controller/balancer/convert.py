@@ -36,14 +36,18 @@ BY_PLANNER: Final = "planner"
 def build_cluster_view(
     metadata: ClusterMetadata, stats: ClusterStats, *, now_ms: int, operator_active: bool
 ) -> ClusterView:
-    """Returns the planner's input. `now_ms` is the wall-clock time."""
+    """Returns the planner's input. `now_ms` is the wall-clock time. `operator_active` says that an operator is changing
+    the cluster, or did so recently.
+    """
     return ClusterView(
         metadata.settings, _node_views(metadata, stats), _shard_views(metadata, stats, now_ms), operator_active
     )
 
 
 def last_resorts(stats: ClusterStats) -> set[NodeId]:
-    """Returns the nodes that lack disk space for the largest shard, or on which a replica failed lately."""
+    """Returns the nodes that should get a new replica only if no other node can. They lack disk space for the largest
+    shard, or a replica has failed on them lately.
+    """
     needed = (
         DISK_SPACE_FACTOR * max([each.report.state_bytes for each in stats.shards.values()], default=0) + SPARE_BYTES
     )
@@ -63,7 +67,7 @@ def reported_space(stats: ClusterStats) -> SpaceUsage:
 
 
 def snapshot_failures(stats: ClusterStats) -> dict[ShardId, str]:
-    """Returns a message for each shard whose snapshot a responding node cannot make or receive."""
+    """Returns, by shard, why a node cannot make or receive its snapshot. Reports of silent nodes are ignored."""
     reports = [each.report for each in stats.nodes.values() if each.report is not None and not each.silent_rounds]
     return {shard: message for report in reports for shard, message in report.snapshot_failures.items()}
 
@@ -91,8 +95,8 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
     """Returns the planner's view of each node.
 
-    If the successor of a node that is being replaced is dead or takes no replicas, the old node does not count as
-    leaving. The balancer then rebuilds the old node's replicas elsewhere.
+    A node that is being replaced normally counts as leaving. It does not if its successor is dead or accepts no
+    replicas, so that the balancer rebuilds the old node's replicas elsewhere.
     """
     views = {}
     for node, listed in metadata.nodes.items():

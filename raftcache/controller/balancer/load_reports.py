@@ -103,8 +103,8 @@ class LoadReporter:
         self._requests: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Updates the measurements. CPU time does not count as lag, because moving a busy leader would only move that
-        load to another node.
+        """Updates the measurements. Delay from the process's own CPU use does not count as event-loop lag: moving a
+        busy leader would only move that load to another node.
         """
         env = self._env
         idle_ns = env.clock.monotonic_ns() - env.cpu_ns()

@@ -41,13 +41,13 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16
-"""The number of its own running moves at which the balancer plans no more rebuilds of lost replicas. The actual limit
-is the larger of this and twice `jobs.moves-max`, but at most half of `OPEN_JOBS_MAX`. `jobs.moves-max` also limits how
-many moves copy data at once.
+"""The balancer plans no more rebuilds of lost replicas once this many of its moves are running. The actual limit is the
+larger of this and twice `jobs.moves-max`, but at most half of `OPEN_JOBS_MAX`. `jobs.moves-max` also limits how many
+moves copy data at once.
 """
 MOVES_MAX: Final = 4
-"""The number of its own running moves at which the balancer plans only moves that rebuild lost replicas, because
-balancing can wait. The actual limit is the larger of this and half of `jobs.moves-max`.
+"""The limit on the balancer's running moves; half of `jobs.moves-max` applies if that is more. At the limit, the
+balancer plans only moves that rebuild lost replicas, because balancing can wait.
 """
 LEADER_CHANGES_MAX: Final = 8
 """The most leader changes in one plan. Each transfer delays its shard's writes by two round trips."""
@@ -56,10 +56,12 @@ SPARE_BYTES: Final = 256 * MIB
 rebuilds a lost replica is exempt.
 """
 SMALL_BYTES: Final = 64 * MIB
-"""The fewest stored bytes that add one point to a node's load score. Each replica also adds one point."""
+"""The size below which a shard counts as small. A replica adds one point to its node's load score, plus at most one
+more for every `SMALL_BYTES` that it stores.
+"""
 SMALL_LOAD: Final = 500
-"""The fewest requests per second that add one point to a node's load score. Each leadership also adds one point. This
-rate is a few per cent of what one core can serve.
+"""The requests per second below which a shard's load counts as small: a few per cent of what one core can serve. A
+leader adds one point to its node's load score, plus at most one more for every `SMALL_LOAD` that it serves.
 """
 SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
@@ -67,8 +69,8 @@ LOAD_NOISE: Final = 0.2
 """The fraction by which a node's request rate varies by chance. A smaller difference causes no leader change."""
 
 Decisions = Iterator[Decision | None]
-"""The planner's output. None marks a pause after about one pass over the nodes, at which the caller may let the event
-loop run.
+"""The planner's output. It yields None after about each pass over the nodes, so that the caller can pause and let the
+event loop run.
 """
 
 
@@ -130,11 +132,13 @@ class _Planner:
         self._settings, self._nodes, self._shards = cluster.settings, cluster.nodes, cluster.shards
         self._localities = {node: view.locality for node, view in cluster.nodes.items()}
         self._spare_bytes = {node: view.spare_bytes for node, view in cluster.nodes.items()}
-        """Each node's disk space beyond its reserve, minus the replicas that are moving there. A replica that leaves
-        frees none until its files are deleted.
+        """Each node's free disk space beyond its reserve, minus the space for replicas that are moving there. Replicas
+        that move away add nothing, because their files are deleted only later.
         """
         self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
-        """The bytes that must still move off each node to restore its reserve, if positive."""
+        """The bytes that must still move off each node to restore its reserve of free disk space. A value of 0 or less
+        means that the node has enough.
+        """
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
         receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
         self._receiver_hosts = {self._localities[node].host or node for node in receivers}
@@ -330,7 +334,7 @@ class _Planner:
         return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
-        """Returns whether a replica of the shard may move for another reason than healing."""
+        """Returns whether this plan may move a replica of the shard. Healing is exempt from this check."""
         shard = self._by_id[number]
         return self.moves < self._moves_max and not shard.operator_placed and self._is_healthy_and_idle(shard)
 
@@ -372,8 +376,10 @@ class _Planner:
     def _choose_target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
     ) -> NodeId | None:
-        """Returns the best node of `among` for the replica on `source`, or None if none would keep `spare_bytes` free.
-        Failure domains count most, then steady health, then the lowest score.
+        """Chooses from `among` the node to which the replica on `source` should move. Returns None if no node would
+        keep `spare_bytes` free.
+
+        It prefers the fewest shared failure domains, then a node that has been steadily healthy, then the lowest score.
         """
         beside = [node for node in shard.voters if node != source]
         # While no disk or no host is left, this search fails for every shard in every round. It must fail fast.
@@ -386,8 +392,9 @@ class _Planner:
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:
-        """Returns the node of `accepting` on which to rebuild the failed replica of the node `lost`, or None. It
-        prefers another healthy node, then `lost` itself, then a node on which a replica failed recently.
+        """Chooses from `accepting` the node on which to rebuild a replica, or returns None. `lost` is the node on which
+        the replica has failed. It prefers another healthy node, then `lost` itself, then a node on which a replica
+        failed recently.
         """
         trusted = {node for node in accepting if not self._nodes[node].suspect}
         target = self._choose_target(shard, lost, trusted, spare_bytes=0)
@@ -413,14 +420,16 @@ class _Planner:
         return None
 
     def _next_leader(self, shard: ShardView) -> NodeId | None:
-        """Returns the node of the eligible, live follower with the lowest leader score, or None."""
+        """Returns the best node to take over as the shard's leader, or None. That is the eligible, live follower with
+        the lowest leader score.
+        """
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
     def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> MoveReplica:
-        """Counts a move in the nodes' planned load and disk space, and returns it as a decision."""
+        """Returns the decision to move a replica, and updates the nodes' planned load and disk space."""
         self.moves += 1
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
@@ -431,7 +440,7 @@ class _Planner:
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
-        """Counts a leader change in the nodes' planned load, and returns it as a decision."""
+        """Returns the decision to make `target` the leader of `shard`, and updates the nodes' planned load."""
         self._leader_changes += 1
         self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:

@@ -10,8 +10,8 @@ from typing import Final
 from raftcache.ids import NodeId, ShardId
 
 UNITS_PER_AVERAGE: Final = 4
-"""The points that an average shard adds to a node's score for its size or request rate, on top of the one point that
-every shard adds. So with large or busy shards, four fifths of a score come from size or rate.
+"""The points that a shard of average size or request rate adds to a node's score, besides the one point that every
+shard adds. With large or busy shards, size or rate thus makes up four fifths of a score.
 """
 MARGIN: Final = 1.25
 """A shard moves only if two nodes' scores differ by more than this many times the shard's contribution to a score. At a
@@ -27,8 +27,8 @@ class LoadScore:
     """
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
-        """`measures` has each shard's size or request rate. It takes a size or rate of at least `small` to add one
-        point to a score. `noise` is the fraction by which a node's total varies by chance.
+        """`measures` has each shard's size or request rate. One point stands for a size or rate of at least `small`, so
+        tiny shards count about equally. `noise` is the fraction by which a node's total varies by chance.
         """
         self._measures = measures
         self._unit = max(small, sum(measures.values()) // max(1, UNITS_PER_AVERAGE * len(measures)))
@@ -64,6 +64,8 @@ class LoadScore:
         return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
-        """Returns whether the move evens out the two nodes' scores by more than noise could undo."""
+        """Returns whether moving `shard` improves the balance. The score of `source` must exceed that of `target` by a
+        margin, so that noise in the measurements does not move the shard back.
+        """
         weight = 1 + self._measures[shard] / self._unit
         return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit

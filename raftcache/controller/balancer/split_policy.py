@@ -30,8 +30,8 @@ from raftcache.shard.split.split_point import SplitPoint, SplitPoints
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 HALF_PERCENT_MIN: Final = 20
-"""Each child of an automatic split must get at least this percentage of the parent's size or load. Such a split is
-impossible only if one slot has over 60 %.
+"""Each child of an automatic split must get at least this percentage of the parent's size or load. Such a split point
+always exists, unless a single slot holds over 60 %.
 """
 BUSY_CPU_PERCENT: Final = 70
 """The CPU use, in per cent of one core, from which a leader counts as busy."""
@@ -48,17 +48,19 @@ CANCEL_WAITS: Final = 10
 DOUBLINGS_MAX: Final = 10
 """The most times that the wait after a failed split doubles. With the default `balance.after`, it reaches 17 hours."""
 RECORDS_MIN: Final = 1_000
-"""The fewest records that a shard needs for its data to give a better split point than its middle slot."""
+"""A small shard with fewer records than this is split at its middle slot: it has too little data to show a better
+point.
+"""
 SHARDS_PER_NODE_MAX: Final = 2
-"""Once the cluster has this many shards per node, no shard is split to give an idle node one to lead. There are enough
-shards then, so the node is idle for another reason.
+"""The balancer splits a shard when a node has none to lead, but only up to this many shards per node. Beyond that, the
+node is idle for some reason other than too few shards.
 """
 LOAD_SHARDS_PER_NODE_MAX: Final = 8
 """Once the cluster has this many shards per node, hot shards are no longer split. A moving hot spot would otherwise add
 shards without end, and each shard costs throughput permanently.
 """
 LOOKAHEAD: Final = 4
-"""The number of shards whose split points are asked for at once, in case the first ones cannot be divided."""
+"""How many candidate shards are asked for their split points at once, in case the first ones cannot be split."""
 
 
 class SplitTrigger(Enum):
@@ -71,7 +73,7 @@ class SplitTrigger(Enum):
 
 @dataclass(slots=True)
 class SplitObservations:
-    """What the catalog's leader has observed over several balancing rounds, as far as automatic splits depend on it."""
+    """The state that automatic splits need from earlier balancing rounds. The catalog's leader keeps it."""
 
     all_healthy_ms: int = 0
     """For how long all nodes have been up and have had disk space."""
@@ -80,7 +82,8 @@ class SplitObservations:
     points: dict[ShardId, SplitPoints] = field(default_factory=dict)
     """The recent split points of the shards that `SplitPlan.to_measure` has named."""
     is_balanced: bool = False
-    """Whether the balancer was free to use all nodes in its last round, and had nothing to do."""
+    """Whether the balancer's last round found nothing to do, although no job, operator or unsteady node held it back.
+    """
 
     def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
         """Updates `all_healthy_ms` and `hot_ms`. `passed_ms` is the time since the previous round."""
@@ -97,13 +100,15 @@ class SplitPlan:
     reason: str = ""
     """Why `split` is made, in words for operators."""
     is_pending: bool = False
-    """Whether a split is running or is expected soon. Replicas that were moved for balance meanwhile would be copied in
-    vain.
+    """Whether a split is running or expected soon. It puts its children on the emptiest nodes, so moving replicas for
+    balance meanwhile would be wasted work.
     """
     to_measure: list[ShardId] = field(default_factory=list)
     """The shards whose split points must be measured for later rounds."""
     notices: list[str] = field(default_factory=list)
-    """Messages about shards that are too large or too hot, and cannot be split. They stay the same from round to round."""
+    """Messages about shards that are too large or too hot, but cannot be split. The same problem gets the same text in
+    every round.
+    """
 
 
 def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObservations, now_ms: int) -> SplitPlan:
@@ -197,8 +202,10 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
 
 
 def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the nodes among `receivers` that lead no shard, and so justify a split. If there are enough shards for
-    all receivers, the list is empty until the balancer has nothing left to move.
+    """Returns the nodes among `receivers` that lead no shard, and so justify a split.
+
+    With at least one shard per receiver, balancing may still give each node one to lead. The list is then empty until
+    the balancer has finished.
     """
     shards, settings = _data_shards(cluster), cluster.settings
     if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
@@ -241,9 +248,10 @@ def _divisible(
     seen: SplitObservations,
     plan: SplitPlan,
 ) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
-    """Returns up to `LOOKAHEAD` of the `candidates` as `(shard, trigger, slot to split at)`, and fills
-    `plan.to_measure`. The slot is None if it is not known yet. A shard that one slot dominates is left out, and may get
-    a notice.
+    """Returns up to `LOOKAHEAD` candidates that may split evenly enough, as `(shard, trigger, slot to split at)`. The
+    slot is None until the shard is measured; `plan.to_measure` gets the shards to measure.
+
+    A shard with most of its data or load in one slot is left out, and may be reported in `plan.notices`.
     """
     divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
     for shard, trigger in candidates:
@@ -304,11 +312,10 @@ def _refusal(metadata: ClusterMetadata, shard: ShardView, at: Slot | None) -> st
 
 
 def _pauses(metadata: ClusterMetadata, now_ms: int) -> tuple[bool, set[ShardId]]:
-    """Returns whether all automatic splits are paused after a failed or cancelled split, and the set of shards that
-    have a pause of their own.
+    """Returns the backoff after failed or cancelled splits, as `(all automatic splits are paused, paused shards)`.
 
-    Each failure doubles both the general pause and the pause of the failed shard. A successful split resets the
-    doubling of the general pause only. So a shard whose splits always fail does not block the splits of other shards.
+    Each failure doubles both the cluster's backoff and that of the failed shard. A success resets only the cluster's.
+    So a shard whose splits always fail does not block the splits of other shards.
     """
     settings = metadata.settings
 
