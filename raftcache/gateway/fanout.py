@@ -38,7 +38,7 @@ class FanoutPolicy(Protocol):
         """Returns the deadline of a round that is sent now, or None to end the call with the result None."""
 
     def on_round_done(self, proceed: Callable[[], None]) -> None:
-        """Calls `proceed`, now or later, after a round has succeeded."""
+        """Handles a successful round. It must call `proceed`, now or later, to continue the call."""
 
     def on_error(self, fanout: "Fanout", error: RaftCacheError, shard: int) -> None:
         """Handles a failed round: it either fails the call, or retries it with `fanout.attempt`. `shard` is the source
@@ -70,7 +70,7 @@ class Fanout:
         self._traceparent = traceparent
         self._rounds: Rounds[object] | None = None
         self._namespaces_epoch = 0
-        """The epoch of the namespace list in which the generator looked up its namespace when it began."""
+        """The epoch of the namespace list when the call began and looked up its namespace."""
         self._replies: dict[int, Reply] = {}
         """The replies that have arrived, by their position in the round."""
         self._buffered_bytes = 0
@@ -79,7 +79,7 @@ class Fanout:
         """Whether the scan results of this round were dropped for lack of memory, so that it will fail."""
 
     def attempt(self) -> None:
-        """Submits the current round, or creates and starts the generator if there is none."""
+        """Submits the current round. If the call has not begun, it creates and starts the generator first."""
         deadline_ns = self._policy.next_deadline_ns()
         if deadline_ns is None:
             self.reset()
@@ -103,7 +103,7 @@ class Fanout:
             self._gateway.node.submit(requests, self)
 
     def reset(self) -> None:
-        """Closes the generator, which frees what it holds. A further `attempt` begins the call again."""
+        """Discards the call's progress and frees its memory. The next `attempt` starts from the beginning."""
         rounds, self._rounds = self._rounds, None
         if rounds is not None:
             rounds.close()
@@ -190,8 +190,8 @@ def shards_of_namespace(gateway: Gateway, namespace: int) -> list[ShardId]:
 
 
 class OutdatedMap(Exception):
-    """Raised if a client's page token names only a part of a shard's slots. The node that issued the token knew of a
-    split that this node's shard map lacks.
+    """Raised if a client's page token shows that this node's shard map lacks a split: the token names only a part of a
+    shard's slots.
     """
 
     def __init__(self, shard: ShardId) -> None:
@@ -228,8 +228,8 @@ def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
 
 
 def require_same_namespace(*, of_token: int, current: int) -> None:
-    """Raises `NamespaceNotFound` unless a page token's namespace number, `of_token`, equals `current`. The slots and
-    revisions in a token are valid only in its own namespace.
+    """Raises `NamespaceNotFound` if a page token is from another namespace, so that its slots and revisions are invalid
+    here. `of_token` and `current` are namespace numbers.
     """
     if of_token != current:
         raise NamespaceNotFound("the namespace was flushed or replaced meanwhile: start again without a token")
@@ -238,8 +238,8 @@ def require_same_namespace(*, of_token: int, current: int) -> None:
 def follow_split(
     gateway: Gateway, shard: ShardId, deadline_ns: int, done: Callable[[RaftCacheError | None], None]
 ) -> None:
-    """Calls `done` with None, perhaps at once, when this node's shard map shows that a split has replaced `shard`. It
-    calls `done` with an error if the deadline passes, or if the shard turns out not to have been split.
+    """Waits until this node's shard map shows the split of `shard`, and then calls `done(None)`, perhaps at once.
+    `done` gets an error if the deadline passes, or if the shard turns out not to have been split.
     """
     if not gateway.routes.owns_slots(shard):
         done(None)

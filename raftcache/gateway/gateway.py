@@ -41,7 +41,8 @@ from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
 _NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
-"""The length to which a namespace name from a client is cut before it is cached or quoted. Every valid name is shorter.
+"""A namespace name from a client is truncated to this length before it is cached or quoted in an error. Every valid
+name is shorter, so a truncated name matches no namespace.
 """
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
@@ -52,25 +53,23 @@ read.
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """The deadlines and the limits of pipelines that the gateway applies beside the section `[limits]`."""
+    """The gateway's timeouts and pipeline limits. They apply in addition to the settings in `[limits]`."""
 
     pinned_by_default: tuple[str, ...] = ()
     """The names of the namespaces that are created pinned unless the request says otherwise (`redis.database_kind`)."""
     deadline_default_ms: int = 10_000
-    """The timeout for calls that set no deadline. It is twice the time for which a node looks for a leader, so that a
-    call that found no leader still gets that error.
+    """The timeout for calls that set no deadline. It is twice as long as a node looks for a leader, so that a call to a
+    leaderless shard reports the missing leader and not a timeout.
     """
     deadline_max_ms: int = 60_000
-    """The longest timeout that a call may have. Later deadlines are shortened to it, so that the requests of clients
-    that are gone end soon.
-    """
+    """The longest timeout that a call may have. Longer ones are cut to this, so that abandoned requests end soon."""
     pipeline_batches_max: int = 64
     """The maximum number of batches of one pipeline stream that have been read and have no response yet. With one
     operation per batch, this is a window of 64 outstanding operations.
     """
     pipeline_operations_max: int = 4_000
     """The maximum number of operations of one pipeline stream that have no response yet. The default is four full
-    batches: one each in the network, the log, apply and the response.
+    batches, one for each stage: being received, logged, applied and answered.
     """
     pipeline_bytes_max: int = 16 << 20
     """The maximum request bytes of one pipeline stream that have no response yet; the default is four full batches. The
@@ -148,8 +147,8 @@ class Gateway:
             )
 
     def build_request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
-        """Checks an operation's size and the client's rights, and returns it as a request whose `token` the caller
-        sets.
+        """Checks an operation's size and the client's rights, and wraps the operation in a `Request`. The caller must
+        then set `Request.token`.
 
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
         """
@@ -180,7 +179,7 @@ class Gateway:
             operation.set_requester(self.requester(peer, method))
 
     def requester(self, peer: Peer, method: str) -> Requester:
-        """Returns the user of `peer`, with the scope of leases that this user may use.
+        """Returns the user id of `peer`, and which leases the user may use: its own, also unowned ones, or all.
 
         Raises: `Unauthenticated`, `Unavailable`.
         """
@@ -249,10 +248,10 @@ class Gateway:
             raise self.too_large_error(method, len(message))
 
     def too_large_error(self, method: str, size: int) -> InvalidRequest:
-        """Returns the error for a request to `method` that is too large, with at least `size` bytes.
+        """Returns the error for an oversized request to `method`, which has at least `size` bytes.
 
-        The error names the limit that the client should keep: that of the value or key if the request has one, and
-        otherwise that of a batch.
+        It is `ValueTooLarge` if the method takes a value, `KeyTooLong` if it takes a key but no value, and otherwise
+        `BatchTooLarge`.
         """
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max

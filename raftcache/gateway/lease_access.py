@@ -33,8 +33,10 @@ from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 
 def needs_lease_check(operation: Operation) -> bool:
-    """Returns whether an operation that passed `Gateway.admit` also needs a `CheckedLeaseRequest`. An operation that
-    may wait for a lock does. So does one that names a lease by id, unless its user may read and write all keys.
+    """Returns whether an operation that passed `Gateway.admit` also needs a `CheckedLeaseRequest`. That is so for:
+
+    - an `ObserveLock` that may wait;
+    - an operation that names a lease by id, unless its user may read and write all keys.
     """
     if isinstance(operation, ObserveLock):
         return operation.wait_ms > 0
@@ -42,8 +44,8 @@ def needs_lease_check(operation: Operation) -> bool:
 
 
 class CheckedLeaseRequest:
-    """One client's request on a lease or lock, whose rights can be checked only after a read. Its reply, which may be a
-    refusal, goes to `sink`. `method` names the request for the audit log.
+    """One client's request on a lease or lock. The lease or lock must be read before the client's rights can be
+    checked. The reply, which may be a refusal, goes to `sink`. `method` names the request for the audit log.
     """
 
     def __init__(self, gateway: Gateway, peer: Peer, method: str, request: Request, sink: ReplySink) -> None:
@@ -54,7 +56,7 @@ class CheckedLeaseRequest:
         self._sink = sink
 
     def start(self) -> None:
-        """Submits the read: a lookup of the lease, or the request itself if it observes a lock."""
+        """Submits the read that the check needs: a `GetLease`, or the request itself if that is an `ObserveLock`."""
         read = request = self._request
         operation = request.operation
         if isinstance(operation, (KeepAlive, RevokeLease, GetLease)):
@@ -67,8 +69,8 @@ class CheckedLeaseRequest:
         self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
 
     def _decide(self, reply: Reply) -> None:
-        """Checks the client's rights against the read's `reply`. A permitted write is then submitted, and a permitted
-        read gets the part that the user may see. Any other request is refused.
+        """Checks the client's rights against the lease or lock in `reply`, and refuses the request if they do not
+        suffice. Otherwise it submits a write, or answers a read with the part that the user may see.
         """
         operation, found = self._request.operation, reply.result
         assert isinstance(operation, LeaseOperation), type(operation)
@@ -121,7 +123,9 @@ class CheckedLeaseRequest:
         return visible
 
     def _could_have_made(self, found: LeaseResult, terms: LeaseTerms) -> bool:
-        """Returns whether the user may be granted a lease with these `terms`, and attach the keys of `found` to it."""
+        """Returns whether the user has the rights to create a lease like `found`: one with these `terms`, and with the
+        same keys attached.
+        """
         for position, key in enumerate(found.keys):
             if not self._may(found.namespaces[position], key, reads=False, writes=True):
                 return False

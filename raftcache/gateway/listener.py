@@ -83,7 +83,7 @@ class ServedConnection(Protocol):
         ...
 
     def evict(self) -> None:
-        """Frees the buffers and closes the connection, because it is the largest and clients hold too much memory."""
+        """Closes the connection and frees its buffers, because clients hold too much memory and this one the most."""
         ...
 
     def abort(self) -> None:
@@ -125,8 +125,9 @@ class ClientLimiter:
         self.limits = config.limits
         self.grpc = config.grpc
         self.descriptors_max = descriptors_max
-        """A connection is refused if its file descriptor has this number or a higher one. The kernel assigns the lowest
-        free number, so some descriptors always remain for the node's own files, however many those are.
+        """A connection is refused if its file descriptor has this number or a higher one. That reserves the remaining
+        descriptors for the node's own files. The kernel assigns the lowest free number, so the check counts all open
+        files, not only connections.
         """
         self.clock = clock
         self.on_ended = on_ended
@@ -164,8 +165,8 @@ class ClientLimiter:
     def admit_call(self, size: int) -> Overloaded | None:
         """Counts a unary call with a request of `size` bytes as in flight, or returns the error that refuses it.
 
-        The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all
-        others.
+        The last eighth of `limits.in_flight_bytes_max` is reserved for small calls, so that a client with large calls
+        does not shut out all others.
         """
         if self.in_flight >= self.limits.in_flight_requests_max:
             return self.overloaded_error()
@@ -197,7 +198,9 @@ class ClientLimiter:
         self.anonymous.discard(connection)
 
     def _evict(self) -> None:
-        """Closes the largest connections, anonymous ones first, until the total is within the limit."""
+        """Closes the connections that hold the most memory, anonymous ones first, until the total is within
+        `limits.in_flight_bytes_max`.
+        """
         self._evicting = False
         self._evict_anonymous(self.held_bytes - self.limits.in_flight_bytes_max)
         while self.held_bytes > self.limits.in_flight_bytes_max:
@@ -232,10 +235,11 @@ class ClientLimiter:
                 self.release_connection(connection)
 
     def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
-        """Checks a new connection against the limits on connections and file descriptors, and makes it send an error if
-        it exceeds one. If there are connections that have not signed in, one of them is closed instead.
+        """Checks a new connection against the limits on connections and file descriptors. At a limit, it makes room by
+        closing an anonymous connection. If there is none, the new client is refused with an error.
 
-        Returns False if the connection must be closed at once, because too many others are already being refused.
+        Returns False if the caller must close the connection at once, because too many others are already being
+        refused.
         """
         limits = self.limits
         count, limit, setting = max(

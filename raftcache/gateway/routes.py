@@ -75,12 +75,12 @@ class Routes(Protocol):
     """Looks up shards, leaders and namespaces. All methods but `table` are cheap enough for every request."""
 
     def cluster(self) -> str:
-        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none."""
+        """Returns the id of this node's cluster as clients send it, in decimal, or "" if the node is in no cluster."""
         ...
 
     def table(self) -> RoutingTable:
-        """Returns the current routing table, which is the same object for as long as nothing has changed. Its cost
-        grows with the number of shards.
+        """Returns the current routing table, which stays the same object until something changes. A call takes time in
+        proportion to the number of shards.
         """
         ...
 

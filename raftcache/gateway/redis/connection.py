@@ -46,7 +46,7 @@ UNAUTHENTICATED_REPLY_BYTES_MAX: Final = 64 << 10
 never reads fills no buffer of the node or its kernel.
 """
 UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
-"""A connection that has not signed in stops reading while this many bytes wait behind its running command."""
+"""A connection that has not signed in stops reading its socket while it buffers this many bytes of input."""
 UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
 KEEPALIVE_PROBES: Final = 4
@@ -55,8 +55,8 @@ LAST_READS_MAX: Final = 128
 receive buffer that Linux has by default.
 """
 DRAIN_TIMEOUT_NS: Final = 3_000 * NS_PER_MS
-"""How long a stopping node waits for a client to pause between commands. After that, the client gets only the replies
-of the commands that have started. This timeout is below the 5 s after which the listener aborts its connections.
+"""How long a stopping node keeps serving a client that sends commands without a pause. After that, it only finishes the
+commands that have started. This is below the 5 s after which the listener aborts its connections.
 """
 LINGER_NS: Final = 500 * NS_PER_MS
 """How long the client must be silent after the last reply before the socket is closed. If it were closed with unread
@@ -160,7 +160,9 @@ class RedisConnection(ClientSocket):
         self.request_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregisters the connection if it was closing anyway. Otherwise the received commands still run first."""
+        """Handles the closing of the socket. Commands that were already received still run before the connection is
+        unregistered, unless it was quitting anyway.
+        """
         self._hang_up()
         transport, self._transport, self._writable = self._transport, None, True
         self.client.services.connected.pop(self.client.id, None)
@@ -171,7 +173,7 @@ class RedisConnection(ClientSocket):
         self.request_turn()
 
     def _hang_up(self) -> None:
-        """Notes that the client may no longer read replies, and ends its blocking command."""
+        """Records that the client has hung up and might not read further replies, and ends its blocking command."""
         self.hung_up = True
         self.client.interrupt_blocking()
 
@@ -257,7 +259,9 @@ class RedisConnection(ClientSocket):
         return self._draining_since_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
 
     def _start_commands(self, now_ns: int) -> bool:
-        """Starts as many commands as one event-loop iteration allows. Returns True if no complete one is left."""
+        """Starts as many commands as one event-loop iteration allows. Returns True if there is nothing more to start,
+        because the input holds no complete command or the connection is quitting.
+        """
         if self._env.node.is_removed():
             self._quitting = True
         parser, client = self._parser, self.client
@@ -359,7 +363,9 @@ class RedisConnection(ClientSocket):
         self.abort()
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Closes at the client's next pause outside a transaction. If the node stops, a blocked client gets nil."""
+        """Closes the connection as soon as the client is idle and outside a transaction. If the node is stopping, a
+        blocking command such as BLPOP ends with nil.
+        """
         if self._listener.stopping:
             self.stopping = True
             self.client.interrupt_blocking()
@@ -403,7 +409,7 @@ class ConnectionScheduler:
 
     def add_anonymous(self, connection: RedisConnection) -> None:
         """Schedules a call of `connection.turn` for a client that has not signed in. Such clients share a separate time
-        budget, in which their hosts take turns.
+        budget, and are served round-robin by IP address.
         """
         self._anonymous.defer(partial(self._serve_anonymous, connection), host_of(connection.address))
 

@@ -151,7 +151,7 @@ class RedisServer:
         return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
 
     def _on_turn(self) -> None:
-        """Does the pending work of all parts for one event-loop iteration."""
+        """Does one event-loop iteration's work on the connections, blocked commands, leader calls and scripts."""
         self._connections.turn()
         # Only now: the calls below serve what the connections have just scheduled, so that needs no further turn.
         self.env.scheduled = False

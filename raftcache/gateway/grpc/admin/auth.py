@@ -215,8 +215,8 @@ class AuthService:
 
 
 def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> tuple[list[Entry], str]:
-    """Returns about `PAGE_BYTES` of entries for the names that sort after `after`, and the next cursor, which is "" at
-    the end.
+    """Returns one page of a listing as `(entries, next cursor)`. It holds about `PAGE_BYTES` of `message(name)`, for
+    the sorted names beyond the cursor `after`. The last page has the cursor "".
     """
     ordered = sorted(names)
     entries: list[Entry] = []

@@ -142,7 +142,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
 
 
 def _node_message(node: NodeInfo) -> admin_pb2.Node:
-    """Converts the status of a node. Each label becomes a field."""
+    """Converts the status of a node to protobuf. The labels `zone`, `rack` and `host` become separate fields."""
     labels = {name: node.labels.get(name) for name in ("zone", "rack", "host")}
     return to_message(admin_pb2.Node, node, omit=("labels", "election_timeout_ms", "free_bytes"), **labels)
 

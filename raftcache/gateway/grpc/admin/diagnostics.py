@@ -56,7 +56,7 @@ class DiagnosticsService:
         return to_message(admin_pb2.ExamineNodeResponse, response, facts=json.dumps(asdict(response.facts)), error="")
 
     async def get_load(self, _: admin_pb2.GetLoadRequest) -> admin_pb2.GetLoadResponse:
-        """Returns the rates of the nodes, namespaces and shards in the last 5 s."""
+        """Returns the load of each node, namespace and shard, such as requests per second, over the last 5 s."""
         load = await self._admin.diagnostics.load()
         response = admin_pb2.GetLoadResponse(shard_requests_per_second=load.shards)
         for node, figures in load.nodes.items():

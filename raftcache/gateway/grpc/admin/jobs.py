@@ -59,8 +59,9 @@ class JobService:
         return admin_pb2.SplitShardResponse(description=submitted.description, job=job_id_of(submitted), at=at)
 
     async def cancel_job(self, request: admin_pb2.CancelJobRequest, caller: AdminCaller) -> admin_pb2.CancelJobResponse:
-        """Cancels a job, unless it has ended or is in its last step. Only an administrator cancels a restore, because
-        that can open a cluster that has no users yet.
+        """Cancels a job, unless it has ended or is in its last step.
+
+        Only an administrator may cancel a restore, because that can let clients in before the users are restored.
         """
         if not caller.has(Privilege.ADMIN):
             found = await self._admin.jobs.cancel(request.id, dry_run=True)

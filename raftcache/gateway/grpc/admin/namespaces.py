@@ -67,8 +67,8 @@ class NamespaceService:
         return admin_pb2.RenameNamespaceResponse(description=description)
 
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
-        """Gives the name and the settings of a namespace to its replacement. The replaced namespace keeps its keys
-        under a new name.
+        """Puts the namespace `replacement` in place of the namespace `name`, whose name and settings it takes over. The
+        replaced namespace keeps its keys under another name.
         """
         versions = {request.name: request.if_version, request.replacement: request.if_replacement_version}
         description = await self._admin.namespaces.replace(

@@ -19,8 +19,8 @@ class Audit(Enum):
     NEVER = "never"
     ALWAYS = "always"
     PER_BACKUP = "per backup"
-    """One backup or restore makes thousands of such calls, so calls with the same user, backup and result are recorded
-    once a minute.
+    """Records calls with the same user, backup and result only once a minute, because one backup or restore makes
+    thousands of them.
     """
 
 

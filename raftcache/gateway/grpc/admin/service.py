@@ -50,8 +50,9 @@ METHODS: Final[tuple[MethodDescriptor, ...]] = tuple(
 """The descriptors of all gRPC methods of `AdminService` and `AuthService`."""
 
 CALLS_AT_ONCE_MAX = 8
-"""The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
-each takes milliseconds."""
+"""The maximum number of concurrent calls of one admin method. It is low because all may resume in the same event-loop
+iteration, and each blocks the loop for milliseconds.
+"""
 USER_CALLS_AT_ONCE_MAX = CALLS_AT_ONCE_MAX // 2
 """The most concurrent calls of one admin method by one user. It applies only to methods that need no privilege."""
 REQUEST_BYTES_MAX = 64 << 10

@@ -171,8 +171,8 @@ class BatchRunner:
         self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
-        """Starts queued operations, and passes the finished batches in `complete` to `on_complete`. If access control
-        was switched on meanwhile, the operations first wait for a password check.
+        """Starts queued operations, and then passes `complete`, the list of finished batches, to `on_complete`. If
+        access control was switched on meanwhile, the operations first wait for a password check.
         """
         authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
         if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):
@@ -185,8 +185,8 @@ class BatchRunner:
         self._start_operations([])
 
     def _start_operations(self, complete: list[Batch]) -> None:
-        """Starts queued operations while the time and memory budgets allow. Then it passes the finished batches in
-        `complete` to `on_complete`.
+        """Starts queued operations while the time and memory budgets allow. Batches that finish meanwhile are added to
+        the list `complete`, which is then passed to `on_complete`.
         """
         gateway = self._gateway
         share_bytes = gateway.limits.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR

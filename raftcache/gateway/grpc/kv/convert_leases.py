@@ -37,7 +37,9 @@ def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: Lease
 def _fill_lock(
     message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
 ) -> None:
-    """Writes the caller's lease and the lock's holder, and the fencing token if the caller is the holder."""
+    """Fills `message` with the caller's lease and the lock's holder. A caller that holds the lock also gets the fencing
+    token.
+    """
     message.lease = result.claim
     if result.holder:
         holder = message.holder
@@ -63,4 +65,6 @@ LEASE_CONVERSIONS: Final[list[tuple[type[Operation], Callable[[Any], Operation],
         _fill_lock,
     ),
 ]
-"""The arguments of `convert.Converter` for each lease or lock operation."""
+"""For each lease or lock operation, the arguments of `convert.Converter`: the operation's class, a function that
+decodes its protobuf request, and one that fills its response.
+"""

@@ -114,7 +114,7 @@ class PipelineStream:
         self._maybe_finish()
 
     def sent(self, count: int) -> None:
-        """Takes `count` responses out of the window, and resumes reading if it has room."""
+        """Notes that `count` responses were sent, and resumes reading if the window now has room."""
         self._batches -= count
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()

@@ -86,7 +86,8 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Returns whether the puts at `positions` can go to `shard` as one request with the first put's session stamp.
+    """Returns whether the puts at `positions` can go to `shard` as one request that carries only the first put's stamp
+    (its session and sequence number).
 
     They need consecutive sequence numbers in one session of `shard`. A session of a split's parent does not qualify,
     because only the parent knows which of that session's writes took effect.
@@ -213,8 +214,8 @@ class PutBatch:
         return again
 
     def _on_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
-        """Handles the puts at `positions` that `shard` has refused. It returns requests that retry them if `failure` is
-        None or `Unavailable`. Any other failure becomes their result.
+        """Handles the puts at `positions` that `shard` has refused. If the shard gave no `failure`, or `Unavailable`,
+        it returns requests that retry them one by one. Otherwise it stores `failure` as their result.
         """
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
@@ -227,7 +228,9 @@ class PutBatch:
         return []
 
     def _single_requests(self, positions: Sequence[int]) -> list[Request]:
-        """Queues a retry of each put at `positions`, in order per slot, and returns those that may be submitted now."""
+        """Retries each put at `positions` as a request of its own, and returns the requests that may be submitted now.
+        The others are queued, so that the puts of a slot stay in order.
+        """
         sequencer = self._sequencer = self._sequencer or SlotSequencer(self._gateway.routes.slot_owners)
         for position in positions:
             sequencer.admit(self._single_request(position))
@@ -271,10 +274,10 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 
 
 def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
-    """Returns whether puts that have failed together must be retried one by one to learn their results.
+    """Returns whether the gateway must retry the puts of a failed request one by one, to learn their results.
 
-    `stamped` means that the puts belong to a session. A retry never applies such a put twice, but only the client can
-    resend it to another shard.
+    `stamped` means that the puts belong to a session, so a retry cannot apply them twice. Such puts are not retried
+    after `WrongShard`, because only the client can resend them to another shard.
     """
     if stamped:
         return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))
@@ -282,8 +285,9 @@ def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
 
 
 def _retry_error(failure: RaftCacheError) -> RaftCacheError:
-    """Returns the error to report when the retry of a put fails although its first attempt is in the log. It is
-    `OutcomeUnknown`, unless `failure` is already indefinite or proves that the first attempt had no effect either.
+    """Returns the error to report for a put whose retry has failed with `failure`. The first attempt may have been
+    applied, so that is usually `OutcomeUnknown`. `failure` is kept if it also leaves the outcome unknown, or proves
+    that neither attempt took effect.
     """
     proofs = (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound, WrongShard)
     if not failure.definite or isinstance(failure, proofs):

@@ -115,8 +115,8 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
 
 
 class RetryAfterSplit:
-    """The `FanoutPolicy` of gRPC calls. A call that meets a split begins again once this node's shard map shows the
-    split. Any other error goes to the client, which has retries of its own.
+    """The `FanoutPolicy` of gRPC calls. If one of a call's shards has been split, the call restarts once this node's
+    shard map shows the split. Any other error goes to the client, which has retries of its own.
     """
 
     def __init__(self, gateway: Gateway, deadline_ns: int, respond: Callable[[bytes | ErrorStatus], None]) -> None:

@@ -77,8 +77,8 @@ def encode_within_limit(
 ) -> bytes:
     """Serialises `response` into at most `bytes_max` bytes. Results are replaced by errors, last first, until it fits.
 
-    `serialised` holds results that are already encoded, by position, and overrides those in `response`. Each is encoded
-    as a response with only that result.
+    `serialised` maps positions to results that are already encoded, each as a response with that single result. They
+    replace the results at those positions in `response`.
     """
     if not serialised:
         data: bytes = response.SerializeToString()

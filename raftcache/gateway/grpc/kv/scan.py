@@ -130,8 +130,8 @@ class PageScan:
     def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
         """Returns the shards to scan, and the stored key at which each starts.
 
-        Raises: `InvalidRequest` or `NamespaceNotFound` if the token does not fit; `OutdatedMap`; `WrongShard` for an
-        unknown shard.
+        Raises: `InvalidRequest` or `NamespaceNotFound` if the page token does not belong to this scan; `OutdatedMap`;
+        `WrongShard` for an unknown shard.
         """
         gateway, request = self._gateway, self._request
         first, end = stored_range(request.lo, request.hi or None)
@@ -204,7 +204,8 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 
 
 def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> ShardId:
-    """Validates a shard number that a client sent. With `may_be_closed`, a closed parent passes until it is removed.
+    """Validates and returns a shard number that a client sent. `may_be_closed` also accepts the closed parent of a
+    split, until that is removed.
 
     Raises: `InvalidRequest` for the catalog; `WrongShard` for a shard that is not in this node's map, because the
     caller would wait in vain for its leader.

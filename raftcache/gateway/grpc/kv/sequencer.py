@@ -37,7 +37,9 @@ _SESSION_WRITE: Final = 2
 
 
 class _BoundWrites:
-    """Concurrent writes on one slot that are addressed to a fixed shard, and not to whichever shard owns the slot."""
+    """Concurrent writes on one slot that all go to one fixed shard. If they were routed by slot, a split could let a
+    later write overtake an earlier one.
+    """
 
     __slots__ = ("is_refused", "requests", "shard")
 
@@ -58,10 +60,10 @@ class _SlotQueue:
     in_flight: int
     """The number of requests that were released to the node and have no reply yet. Invariant: it is at least 1."""
     unordered_write: Request | None
-    """The only write in flight, if it is not marked `ordered` and the node may thus retry it. Otherwise None."""
+    """The write that is in flight alone and is not marked `ordered`, so that the node may retry it; or None."""
     round: int
-    """The number of `take_ready` calls made before `unordered_write` became ready. The next call hands that write to
-    the node, after which it can no longer be marked `ordered`.
+    """The sequencer's count of `take_ready` calls when `unordered_write` became ready. If the count has grown since,
+    the write is already submitted, and it is too late to mark it `ordered`.
     """
     waiting: deque[Request] = field(default_factory=deque)
     """The requests that wait for those in flight, in order of arrival."""
@@ -101,10 +103,9 @@ class SlotSequencer:
             self._join(queue, request)
 
     def on_reply(self, slot: Slot, reply: Reply) -> bool:
-        """Records the reply to one request on `slot`. If that was the last in flight, the next reads or writes become
-        ready.
+        """Records the reply to one request on `slot`. Once none is in flight, the next reads or writes become ready.
 
-        Returns whether the reply is final. If not, a split has moved the slot, and the write will become ready again.
+        Returns True if the reply is final. False means that a split has moved the slot, and the write will be retried.
         """
         queue = self._queues[slot]
         queue.in_flight -= 1
@@ -134,7 +135,9 @@ class SlotSequencer:
             self._join(queue, queue.waiting.popleft())
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Makes `request` ready while others are in flight on its slot, and marks concurrent writes as `ordered`."""
+        """Lets `request` run alongside the requests in flight on its slot. If they are writes, all are marked
+        `ordered`.
+        """
         if queue.kind != _READ:
             first = queue.unordered_write
             if first is not None:
@@ -154,7 +157,7 @@ class SlotSequencer:
         return ready
 
     def drop_waiting(self) -> None:
-        """Drops all requests that were not taken for the node yet, because the stream has ended."""
+        """Drops all requests that `take_ready` has not returned yet. It is called when the stream has ended."""
         self._ready = []
         for queue in self._queues.values():
             queue.waiting.clear()
@@ -176,7 +179,9 @@ def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
 
 
 def _new_attempt(refused: Request) -> Request:
-    """Returns a new request for a refused write, routed by its slot. The write must not belong to a session."""
+    """Returns the retry of a write that a closed shard has refused. The retry goes to the slot's current owner. The
+    write must not belong to a session.
+    """
     return Request(
         refused.token,
         refused.operation,

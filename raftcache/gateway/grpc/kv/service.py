@@ -79,8 +79,8 @@ _Token = tuple[GrpcCall, Operation]
 
 
 LARGE_RESULTS_BYTES: Final = 8 << 20
-"""The size of a transaction's results above which its response is encoded in a later event-loop iteration. Reading so
-many bytes takes 10 ms or more, and serialising them as long again.
+"""If a transaction's results are larger than this, they are encoded in a later event-loop iteration, to keep each
+iteration short. Reading this many bytes takes 10 ms or more, and so does encoding them.
 """
 READ_RESPONSES_PER_FLUSH: Final = 32
 """Responses to reads are passed to the server in groups of this many, so that clients send their next reads while the
@@ -98,7 +98,7 @@ class _UnaryHandler:
         self._requests: list[Request] = []
         """The requests for the node that the current `submit` has built so far."""
         self._responses: list[CallResponse] = []
-        """The responses that the current `submit` has produced without the node, such as errors."""
+        """The responses, such as errors, that the current `submit` could give at once, with no request to a shard."""
         self._table: RoutingTable | None = None
         self._shard_map_bytes = b""
         """The cached `ShardMapResponse` for `_table`. After a change of leaders, all clients ask for it at once."""
@@ -129,7 +129,7 @@ class _UnaryHandler:
             self._sink.deliver(responses)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Responds to the calls of these replies, and resubmits the puts of a batch that must be retried."""
+        """Turns the shards' `replies` into gRPC responses. Batched puts that need a retry are submitted again."""
         responses: list[CallResponse] = []
         again: list[Request] = []
         hints = self._gateway.routes.leader_hint
@@ -161,7 +161,7 @@ class _UnaryHandler:
             self._sink.deliver(responses)
 
     def _maybe_defer_response(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bool:
-        """Defers the response to a transaction with large results, and returns whether it did.
+        """Defers encoding a large transaction response to a later event-loop iteration, and returns whether it did.
 
         The waiting results count against `limits.in_flight_bytes_max`. Results that do not fit are not deferred.
         """

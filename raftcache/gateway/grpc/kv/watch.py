@@ -37,8 +37,8 @@ from raftcache.v1 import watch_pb2
 WATCH: Final = f"/{SERVICE}/Watch"
 
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""The bytes of unsent responses at which a watch stream pauses. It is two pages of history: one is written while the
-next is built.
+"""A watch stream pauses at this many bytes of unsent responses. There is room for two `HistoryPage`s, so that one is
+sent while the next is built.
 """
 FRAGMENT_BYTES: Final = 1 << 20
 """The response size at which the remaining events of a revision go into another response. Even if its last event
@@ -216,7 +216,9 @@ class WatchStream:
         self.sent(0)  # Space that the transport freed while responses were deferred has not resumed the stream yet.
 
     def forget(self, watch_id: int) -> None:
-        """Removes a watcher that has ended. A half-closed or refused stream ends with its last one."""
+        """Removes a watcher that has ended. If it was the last, the stream ends too, provided that the client has
+        stopped sending or has lost access.
+        """
         self._watchers.pop(watch_id, None)
         self._cursors_total -= self._cursors.pop(watch_id, 0)
         if not self._watchers and (self._half_closed or self._refusal is not None):

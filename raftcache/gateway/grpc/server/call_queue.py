@@ -16,8 +16,8 @@ from raftcache.time_budget import TimeBudget
 
 CHUNK_CALLS_MAX: Final = 32
 CHUNK_BYTES_MAX: Final = 32 << 10
-"""The queue checks its time budget after this many message bytes, or after `CHUNK_CALLS_MAX` calls. Calls that are
-dispatched in one event-loop iteration still share a log entry.
+"""Calls are dispatched in chunks of about this many message bytes, or `CHUNK_CALLS_MAX` calls, and the time budget is
+checked after each. The chunks of one event-loop iteration still share a log entry.
 """
 
 
@@ -29,14 +29,18 @@ class CallQueue:
     def __init__(
         self, handlers: Handlers, clients: ClientLimiter, sink: CallSink, schedule: Callable[[], None]
     ) -> None:
-        """`schedule` must arrange a call of `dispatch`. It is used when calls have waited for a password check."""
+        """The queue calls `schedule` when calls have finished waiting for a password check. `schedule` must arrange for
+        `dispatch` to run.
+        """
         self._handlers = handlers
         self._gate = SignInGate(handlers)
         self._schedule = schedule
         self._clients = clients
         self._sink = sink
         self._submits = handlers.attach(sink)
-        """The function that accepts each service's calls, by the `id` of the service, which `Handlers` keeps alive."""
+        """Maps `id(service)` to the function that accepts the service's calls. The ids stay valid, because `Handlers`
+        keeps the services alive.
+        """
         self._calls: dict[int, list[GrpcCall]] = {service: [] for service in self._submits}
         self._parked: dict[tuple[int, Login], list[GrpcCall]] = {}
         """The calls that wait for a password check, by service and login. They were accepted just before access control
@@ -45,7 +49,7 @@ class CallQueue:
         self._budget = TimeBudget(clients.clock)
 
     def calls_of(self, service: UnaryService) -> list[GrpcCall]:
-        """Returns the list to which the server appends this service's calls. It is never replaced."""
+        """Returns the list to which the server appends this service's calls. It is always the same list object."""
         return self._calls[id(service)]
 
     def dispatch(self) -> bool:

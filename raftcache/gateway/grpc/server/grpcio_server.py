@@ -107,7 +107,9 @@ class GrpcioServer:
         self._gate = SignInGate(handlers)
         self._logins = LoginCache(handlers.authorizer, clients.limits.connections_max)
         self._anonymous_streams = 0
-        """The number of open health watches whose clients were not signed in. They do not count as in flight."""
+        """The number of open streams whose clients were not signed in. These are all gRPC health checks (`Watch`), and
+        do not count as calls in flight.
+        """
         self._queue = CallQueue(handlers, clients, self, self._schedule)
         self._scheduled = False
         """Whether `_flush` will run in the next event-loop iteration."""
@@ -386,7 +388,7 @@ class _GrpcioStreamSink:
         self._unsent = unsent
         self._dropped = False
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
-        """The messages for the client, and None at the end. The handler's window bounds their number."""
+        """The messages for the client, and None at the end. The stream handler's flow control bounds their number."""
         self.error_status: ErrorStatus | None = None
         """The error status with which the stream ends, or None for OK."""
         self._resumed = asyncio.Event()
@@ -421,7 +423,7 @@ class _GrpcioStreamSink:
     async def read(
         self, requests: AsyncIterator[bytes], handler: StreamHandler, on_bug: Callable[[Exception], None]
     ) -> None:
-        """Passes the client's messages to `handler` whenever it is reading. It runs as its own task."""
+        """Passes the client's messages to `handler`, pausing while `handler.reading` is False. It runs as its own task."""
         try:
             async for message in requests:
                 handler.receive([message])

@@ -84,11 +84,11 @@ class UnaryService(Protocol):
     """A gRPC service whose unary methods take their calls in lists. One list may mix several methods."""
 
     def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
-        """Connects a gRPC server, once before its first call, and returns the function to which it submits lists of
-        calls.
+        """Attaches a gRPC server to this service. Returns the function to which the server submits lists of calls. Each
+        server attaches once, before its first call.
 
-        That function never raises for a client's mistake. Each call gets its response through `sink`, possibly before
-        the function returns.
+        The returned function never raises for a client's mistake. Each call gets its response through `sink`, possibly
+        before the function returns.
         """
         ...
 
@@ -115,8 +115,8 @@ class StreamHandler(Protocol):
     """The service's end of one streaming gRPC call, to which the server passes the client's messages.
 
     Back-pressure: the server calls `receive` only while `reading` is true, and otherwise waits for `StreamSink.resume`.
-    The handler counts its responses until `sent` reports them, so a client that does not read its responses is not read
-    from either. A server may hold at most one message more than it was asked to read.
+    A response counts as unsent until `sent` reports it. The handler stops reading while too many are unsent, which
+    stalls a client that ignores its responses. A server may read ahead by at most one message.
     """
 
     @property

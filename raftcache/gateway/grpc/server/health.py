@@ -128,7 +128,7 @@ class _HealthWatch:
             self._sink.send([_encode_status(number)])
 
     def half_close(self) -> None:
-        """Ends the stream only if the client has stopped sending before it named a service."""
+        """Handles the end of the client's input. The watch goes on, or fails if the client has not named a service."""
         if self._name is None:
             self._sink.finish(_NOT_A_REQUEST)
 

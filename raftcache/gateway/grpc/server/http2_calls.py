@@ -205,10 +205,10 @@ class RefusedCall(Http2Call):
 
 
 class ParkedCall(Http2Call):
-    """A gRPC call that waits for the check of its client's password. Its connection then replaces it by a call of another
-    class.
+    """A placeholder for a gRPC call while its client's password is being checked. After the check, the connection
+    replaces it with the real call.
 
-    It keeps the request bytes without reading them, and opens no flow-control window, so it holds at most the stream's
+    It buffers the request bytes without parsing them. It opens no flow-control window, so it holds at most the stream's
     initial window. It does not count as in flight.
     """
 
@@ -383,7 +383,7 @@ class StreamCall(Http2Call):
         self._half_close_reported = False
         """Whether the handler was told, by `half_close`, that the client has sent its last message."""
         self._deferred = False
-        """Whether this stream waits in the queue of the server's time budget, or for a password check."""
+        """Whether reading is postponed, because the server's time budget is spent or a password check is pending."""
 
     def open(self) -> None:
         """Counts the call as in flight, and creates its handler from the method's `StreamService`."""
@@ -465,8 +465,8 @@ class StreamCall(Http2Call):
         self.connection.server.schedule_flush(self.connection)
 
     def _read(self, handler: StreamHandler) -> None:
-        """Passes complete messages to `handler` while it is reading and the time budget lasts. Then it reports a
-        half-close, or opens the flow-control window.
+        """Passes complete messages to `handler` while it accepts them and the time budget lasts. Then tells `handler`
+        if the client has finished sending, or else opens the flow-control window for more.
 
         Raises: `WireError` for a malformed or truncated message.
         """

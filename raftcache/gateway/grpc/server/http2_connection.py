@@ -62,8 +62,8 @@ if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 
 STREAM_WINDOW: Final = 64 << 10
-"""The bytes that a client may send on a stream before the server knows its message's length. With it, 1,000 streams
-hold up to 64 MiB.
+"""The initial flow-control window of a stream: the bytes that a client may send before the server knows the message's
+length. 1,000 streams can thus buffer up to 64 MiB.
 """
 RESERVED_BYTES_MAX: Final = 32 << 20
 """The bytes that one connection may reserve for request messages larger than `STREAM_WINDOW`. Further large messages
@@ -97,8 +97,8 @@ LINGER_NS: Final = 30 * NS_PER_SECOND
 LOGINS_MAX: Final = 32
 """How many different credentials are remembered per connection. A proxy may send the calls of many users over one."""
 SIGN_IN_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
-"""The age at which a connection is closed gracefully if none of its calls has signed in, unless it watches the node's
-health. gRPC clients reconnect for their next call.
+"""How long a connection may stay open without signing in. It is then closed gracefully, and a gRPC client reconnects
+for its next call. A connection that watches the node's health is exempt.
 """
 ANONYMOUS_STREAMS_MAX: Final = 16
 """How many health watches one connection may have open without signing in. A load balancer needs one."""
@@ -140,7 +140,7 @@ class GrpcConnection(asyncio.Protocol):
         """Whether access control was on when the client connected, and none of its calls has signed in since."""
         self._logins = LoginCache(self._authorizer, LOGINS_MAX)
         self._parked: dict[Login, dict[ParkedCall, None]] = {}
-        """The calls that wait for each password check that is under way, in the order of their arrival."""
+        """For each login whose password is being checked, the calls that wait for the result, oldest first."""
         self._limit_error: RaftCacheError | None = None
         """The error that all calls get if this connection exceeds the connection limit, or None. Such a connection
         stays open for a moment: if it closed at once, gRPC clients would assume a restart and reconnect without
@@ -169,7 +169,7 @@ class GrpcConnection(asyncio.Protocol):
         self._ended_ns = 0
         """When the connection was ended because the client broke the protocol or a limit, or 0."""
         self._half_closed_ns = 0
-        """When the server wrote its last byte, or 0. Bytes that arrive after that are discarded."""
+        """When the server closed its sending side, or 0 if it has not. Bytes that arrive after that are discarded."""
 
     # --- The transport ------------------------------------------------------------------------------------------------
 

@@ -60,8 +60,8 @@ class SignInGate:
         """The statuses of recent refusals, by their message. Building one costs more than serving a call."""
 
     def refusal(self, login: Login, method: str) -> ErrorStatus | None:
-        """Returns None if the client is signed in. Otherwise it records the refused call of `method` in the audit log,
-        and returns its status. A password that is still unchecked gives `Overloaded`.
+        """Returns the error status that refuses a call of `method`, or None if the client is signed in. A refusal goes
+        into the audit log. The error is `Overloaded` if the password has not been checked yet.
         """
         if self.authorizer.is_signed_in(login):
             return None
@@ -91,7 +91,9 @@ class RightsSubscription:
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
         """`on_change` is called for each change until `close`. If a password check is due, the call waits for it."""
         self._checking_password = False
-        """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
+        """Whether the client's password is being checked again. Its rights are unknown meanwhile, so the call of
+        `on_change` is postponed.
+        """
         self._authorizer = authorizer
         self._login = login
         self._permissions: Permissions | None = self._usable_permissions()
@@ -106,15 +108,18 @@ class RightsSubscription:
         self._authorizer.unsubscribe(self._subscriber)
 
     def is_waiting(self) -> bool:
-        """Returns whether the stream must wait for `on_change` to know its client's rights. That is so during a
-        password check, and while the authorizer holds requests after a pause of this node.
+        """Returns whether the client's rights are unknown for now, so that the stream must wait for `on_change`. That
+        happens during a password check. It also happens just after this process was paused, when its copy of the rights
+        may be stale.
         """
         if self._authorizer.check_hold():
             self._on_announced()
         return self._checking_password
 
     def _on_announced(self) -> None:
-        """Calls `on_change`, after any password check, unless the client has the same permissions as before."""
+        """Handles the authorizer's notice that rights may have changed. Unless this client's permissions are the same
+        as before, it calls `on_change` once any password check has ended.
+        """
         if self._checking_password:
             return
         if self._permissions is None or self._usable_permissions() is not self._permissions:

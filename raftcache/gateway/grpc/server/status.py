@@ -154,7 +154,7 @@ def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int
 
 
 def _error_metadata(error: RaftCacheError, shard: int) -> dict[str, str]:
-    """Returns the error's metadata with the shard added, truncated to the limits on number and size."""
+    """Returns the error's metadata with the shard added. Long values are truncated, and excess items are dropped."""
     facts = {name: _truncate(value, METADATA_VALUE_BYTES_MAX) for name, value in error.metadata.items()}
     if shard >= 0:
         facts.setdefault("shard", str(shard))

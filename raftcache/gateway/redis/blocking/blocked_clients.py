@@ -43,12 +43,12 @@ from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.model.slots import slot_in, slots_in
 
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
-"""The minimum timeout of a blocking command until a leader has answered its first attempt. With a shorter one, the
-command could return nil although its key has an element.
+"""How long a blocking command waits for a leader to answer its first attempt, even if its own timeout is shorter.
+Otherwise it could time out with nil although its key has an element.
 """
 WOKEN_ATTEMPTS_MAX: Final = 128
-"""The most blocking commands that are in flight to one shard after a wake-up. One entry of a stream may wake thousands
-of clients, and a node has at most 1,024 requests in flight to another.
+"""The most attempts of woken commands that may be in flight to one shard. One XADD may wake thousands of clients, but a
+node can have only 1,024 requests in flight to another.
 """
 WAITED_KEY_BYTES: Final = 512
 """The memory that is counted against a blocked client for each key for which it waits. Most of that memory is on the
@@ -59,8 +59,8 @@ _NIL_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 
 
 class _Unqueued(RequestOwner):
-    """The owner of a blocking command's requests, in place of the connection's slot queues. It does nothing, because a
-    blocking command runs alone and no other request is queued behind it.
+    """A `RequestOwner` that does nothing, for the requests of a blocking command. Such a command runs alone on its
+    connection, so there are no queued requests to start when it finishes.
     """
 
     def on_finished(self, slot: Slot) -> None:
@@ -93,7 +93,9 @@ class _BlockedAttempt(SlotRequest):
         self._wait_hint = wait_hint
 
     def is_withdrawn(self) -> bool:
-        """Returns whether the blocking command has ended, its client has hung up, or this node has left its cluster."""
+        """Returns whether this attempt must no longer be sent, because its command has ended, its client has hung up,
+        or this node has left its cluster.
+        """
         blocked = self._blocked
         return (
             blocked.attempt is not self
@@ -132,7 +134,7 @@ class _BlockedCommand(BlockingCommand):
         self.feed: WaiterFeed | None = None
         """The feed to which the client was last added, or None."""
         self.counted_in: WaiterFeed | None = None
-        """The feed whose counter `attempts` includes this command's attempt in flight, or None."""
+        """The feed that counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
         self.started_ns = owner.env.gateway.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
         """The monotonic time of the timeout, or 0 if there is none."""
@@ -149,7 +151,9 @@ class _BlockedCommand(BlockingCommand):
         self._idle_since_ns = 0
         """The monotonic time at which the last attempt ended, or 0 while one is in flight."""
         self.final_reply: object = None
-        """The reply to give if the attempt in flight finds nothing, or None if the client will then wait again."""
+        """The reply with which the command was told to end, such as nil at its timeout, or None. It is sent unless the
+        attempt in flight finds an element.
+        """
 
     def try_once(self) -> None:
         """Sends an attempt."""
@@ -180,10 +184,10 @@ class _BlockedCommand(BlockingCommand):
             pass
 
     def on_reply(self, reply: bytes, wait_hint: list[bytes] | None) -> None:
-        """Handles the reply to an attempt, which is nil if it found nothing.
+        """Handles the reply to an attempt. A nil reply means that the attempt found nothing.
 
-        `wait_hint` is the shard's revision at that attempt, followed by replacements for the command's last arguments,
-        such as the ids that XREAD's `$` stood for.
+        The first item of `wait_hint` is the shard's revision at that attempt. Further items replace the command's last
+        arguments in later attempts. For example, XREAD's `$` becomes a concrete id.
         """
         attempt = self._take_attempt()
         if reply not in _NIL_REPLIES:
@@ -220,8 +224,8 @@ class _BlockedCommand(BlockingCommand):
         return attempt
 
     def _finish_or_wait(self) -> bool:
-        """Returns whether the client goes on waiting, and if so counts it as blocked. A command that has timed out or
-        has a `final_reply` is ended instead.
+        """Ends the command and returns False if it has timed out or has a `final_reply`. Otherwise it counts the client
+        as blocked, and returns True.
         """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
@@ -303,7 +307,7 @@ class _BlockedCommand(BlockingCommand):
         self.client.complete(self._pending, encode(reply, self.client.protocol))
 
     def _stop_idling(self) -> None:
-        """Excludes the wait that has just ended from the command's latency."""
+        """Ends the idle time since the last attempt, and leaves that time out of the command's reported latency."""
         if self._idle_since_ns:
             self._pending.begun_ns += self._owner.env.gateway.clock.monotonic_ns() - self._idle_since_ns
             self._idle_since_ns = 0
@@ -334,12 +338,12 @@ class BlockedClients:
         so a command gets its timer only shortly before the timeout.
         """
         self._timed_tick = 0
-        """The number of the latest tick for whose timeouts the timers have been set."""
+        """Timeouts that expire up to this tick already have their timers. Later ones still wait in `_timeouts`."""
         self._epoch = 0
         """The epoch of the cluster metadata when the waiting commands last looked up their namespaces and shards."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
-        """The shard of each slot when `_epoch` was last set. It is tracked separately, because in a split the owners
-        change earlier than the epoch does.
+        """The shard of each slot when the waiting commands last looked up their shards. Comparing `_epoch` is not
+        enough, because a split changes the owners before the epoch.
         """
         self._ticking = False
 

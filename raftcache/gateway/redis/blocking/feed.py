@@ -23,8 +23,8 @@ from raftcache.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10
-"""An update to a leader is full once the keys of its blocked clients take this much memory, which is about a thousand
-short keys. The limit exists because the leader applies an update in one step.
+"""The most memory that the keys in one `WaiterUpdate` should take: about a thousand short keys. It is limited because
+the leader processes an update without a pause.
 """
 
 
@@ -42,17 +42,19 @@ class WaiterFeed:
         must later `add` or `remove` each.
         """
         self.attempts = 0
-        """The number of woken clients whose attempts are in flight. `BlockedClients` updates it."""
+        """The number of woken clients that are retrying their command right now. `BlockedClients` updates it, and
+        limits it to `WOKEN_ATTEMPTS_MAX`.
+        """
         self._env = env
         self._waiters: dict[int, tuple[KeyWaiter, int]] = {}
         """The waiters by id, woken or not, each with the monotonic time at which it began to wait."""
         self._asleep: set[int] = set()
         self._known: set[int] = set()
-        """The ids of the waiters that the current series of updates has added at the leader, and not removed."""
+        """The ids of the waiters that the leader has been told about in the current series, and not told to remove."""
         self._changed: dict[int, int] = {}
         """Maps the id of each waiter whose addition or removal is still unsent to the bytes that its keys take."""
         self._series = 0
-        """The number of the current series of updates, or 0 between two series."""
+        """The number of the current series of updates, or 0 if one has ended and the next has not begun."""
         self._last_series = 0
         self._sequence = 0
         self._in_flight = 0
@@ -63,7 +65,7 @@ class WaiterFeed:
         self._begin_series(env.gateway.clock.monotonic_ns())
 
     def add(self, waiter: KeyWaiter, since_ns: int) -> None:
-        """Adds a waiter, new or woken before, that has waited since the monotonic time `since_ns`."""
+        """Adds a new waiter, or one that was woken and must wait again. It began to wait at monotonic time `since_ns`."""
         self._waiters[waiter.id] = (waiter, since_ns)
         self._asleep.add(waiter.id)
         self._changed[waiter.id] = command_memory(waiter.keys)
@@ -128,7 +130,7 @@ class WaiterFeed:
         self._env.schedule()
 
     def _end_series(self) -> None:
-        """Stops sending updates. The next series reports all waiters that are asleep, oldest first."""
+        """Stops sending updates. The next series reports all waiters that have not been woken, oldest first."""
         self._series = 0
         if self._known:
             self._known = set()

@@ -16,8 +16,8 @@ from raftcache.shard.rpc.declaration import Rpc
 TICK_NS: Final[int] = 100 * NS_PER_MS
 """The interval of the timers that run while clients are blocked: one Raft tick."""
 HOLD_NS: Final[int] = 400 * NS_PER_MS
-"""The longest time for which a leader delays its response to a `WaiterUpdate` while it has nobody to wake. The regular
-responses and updates let each side notice when the other has gone.
+"""The longest time for which a leader delays its response to a `WaiterUpdate` while it has nobody to wake. Responses
+and updates thus double as heartbeats between the leader and the clients' node.
 """
 SILENCE_NS: Final[int] = 1_000 * NS_PER_MS
 """How long a leader's response or a node's next `WaiterUpdate` may be overdue before the other side gives up their
@@ -32,7 +32,7 @@ class KeyWaiter(Struct, array_like=True):
     """A number that is unique on the client's node. A client that began to wait later has a higher one."""
     namespace: int
     keys: list[bytes]
-    """The keys, each once."""
+    """The keys for which the client waits, without duplicates."""
     value_type: int
     """The `ValueType` that a key must have to wake the client."""
     count: int

@@ -53,13 +53,14 @@ class _NodeWaiters:
         self.active_ns = 0
         """The monotonic time of the last update or response."""
         self.ended = False
-        """Whether the series has ended, so that its waiters are being removed."""
+        """Whether the leader has ended this series of updates, and is removing its waiters. They are no longer woken.
+        """
         self.newest_id = 0
         self.newest_since_ns = 0
         """The time at which the waiter with `newest_id`, the highest id so far, began to wait."""
 
     def answer(self, now_ns: int) -> None:
-        """Responds to the node's unanswered update, if any, with the ids of its woken waiters."""
+        """Responds to the node's open long poll, if any, with the ids of its woken waiters."""
         respond = self.respond
         if respond is not None:
             woken, self.woken, self.respond, self.active_ns = self.woken, [], None, now_ns
@@ -187,7 +188,7 @@ class _ShardWaiters:
             each.node.woken.append(each.id)
 
     def sweep(self) -> None:
-        """Calls `wake` for the next `SWEPT_KEYS_MAX` keys, in round-robin order."""
+        """Checks the next `SWEPT_KEYS_MAX` keys for missed wake-ups, in round-robin order."""
         self._unswept = self._unswept or list(self.queues.values())
         for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
             self.wake(self._unswept.pop())
@@ -219,8 +220,8 @@ class WaiterRegistry:
         self._ticking = False
 
     def on_update(self, from_node: NodeId, update: WaiterUpdate, done: OnResponse[list[int]]) -> None:
-        """Applies a node's changes to its waiters. `done` gets the ids of the woken ones, or an error, after which the
-        node must report all its waiters anew.
+        """Adds and removes waiters of `from_node`, as `update` says. `done` later gets the ids of that node's woken
+        waiters, or an error. After an error, the node must report all its waiters again.
         """
         now_ns = self._env.gateway.clock.monotonic_ns()
         shard = self._leading(update.shard, now_ns)
@@ -255,7 +256,10 @@ class WaiterRegistry:
         shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
 
     def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
-        """Returns a shard's waiters of the current term. Raises: `Unavailable` unless this node leads it."""
+        """Returns the waiters of a shard that this node leads. Each term starts with none.
+
+        Raises: `Unavailable` if this node does not lead the shard.
+        """
         shard = self._shards.get(shard_id)
         if shard is not None:
             try:
@@ -276,8 +280,8 @@ class WaiterRegistry:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Checks some keys for missed wake-ups, and sends the due responses. It also drops the waiters of silent nodes,
-        and of shards whose term has ended.
+        """Checks some keys for missed wake-ups. Answers a node's long poll if one of its waiters was woken, or after
+        `HOLD_NS`. Drops the waiters of silent nodes, and of shards whose term has ended.
         """
         self._ticking = False
         self._keep_ticking()
@@ -306,7 +310,9 @@ class WaiterRegistry:
                 self._end_series(shard, node_id)
 
     def _end_series(self, shard: _ShardWaiters, node_id: NodeId) -> None:
-        """Forgets a node's waiters. Its unanswered update gets an error, which makes it report them anew."""
+        """Ends a node's series of updates, and forgets its waiters. The node's open long poll gets an error, so the
+        node reports all its waiters again in a new series.
+        """
         node = shard.nodes.pop(node_id, None)
         if node is not None:
             respond, node.respond, node.ended = node.respond, None, True

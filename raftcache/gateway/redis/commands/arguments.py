@@ -20,16 +20,16 @@ _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,
 
 @dataclass(slots=True)
 class TimeUnit:
-    """How a command gives or returns the time of an expiry."""
+    """The unit of an expiry in a command or its reply: seconds or milliseconds, as a duration or as a Unix time."""
 
     ms: int
     absolute: bool
     """Whether the time is a Unix time, and not a duration."""
 
     def expiry(self, time: int, now_ms: int, name: str, *, positive: bool = True) -> KeyExpiry:
-        """Returns the expiry for a `time` in this unit.
+        """Returns the expiry for a `time` in this unit. `name` is the command's name, for the error message.
 
-        Raises: `CommandError` for the command `name` if the time overflows 64 bits or, with `positive`, is 0 or less.
+        Raises: `CommandError` if the time overflows 64 bits, or if `positive` is set and the time is 0 or less.
         """
         time_ms = time * self.ms
         if not (1 if positive else INTEGER_MIN) <= time_ms <= INTEGER_MAX - (0 if self.absolute else now_ms):

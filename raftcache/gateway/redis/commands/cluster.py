@@ -59,10 +59,11 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
 
 
 def _serve_with_topology(client: RedisClient, describe: _Describe, lists_slots: bool) -> object:
-    """Runs CLUSTER SLOTS, SHARDS, NODES or INFO: asks all nodes which shards they lead, and replies with what
-    `describe` builds from the result. Clients ask after a node has failed, so a cached result would not help.
+    """Runs CLUSTER SLOTS, SHARDS, NODES or INFO. It asks all nodes which shards they lead, and `describe` builds the
+    reply. A cached result would not help, because clients ask just after a node has failed.
 
-    If no majority has responded, every subcommand but INFO gets CLUSTERDOWN, so that the client asks another node.
+    `lists_slots` is set for all but INFO. The reply is then CLUSTERDOWN unless a majority has responded, so that the
+    client asks another node.
     """
     topology = client.services.topology
 

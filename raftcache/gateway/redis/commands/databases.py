@@ -57,9 +57,9 @@ class DatabaseChange:
         self._done = done
         self._replied = False
         self._begun = False
-        """Whether a changed list has been proposed to the catalog."""
+        """Whether the changed list of namespaces has been proposed to the catalog."""
         self._epoch = 0
-        """The epoch of the list of namespaces that the shards must reach."""
+        """The epoch of the changed namespace list. The reply waits until the shards have adopted it."""
         self._numbers: set[int] = set()
         """The namespace numbers of the databases, both before and after the change."""
         self._obstacle = ""
@@ -75,8 +75,8 @@ class DatabaseChange:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns `listed` with the change applied, and notes the affected namespaces in `_numbers`. It changes nothing
-        once the client has its reply.
+        """Returns `listed` with the change applied, and notes the affected namespaces in `_numbers`. If the client
+        already has its reply, as after a timeout, `listed` is returned unchanged.
         """
         if self._replied:
             return listed
@@ -100,7 +100,7 @@ class DatabaseChange:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _on_adopted(self, outcome: object) -> None:
-        """Replies to the client when the wait for the shards has ended."""
+        """Replies OK once the shards have adopted the new list of namespaces, or an error if that wait has failed."""
         if isinstance(outcome, RaftCacheError):
             self._fail(outcome)
         else:
@@ -200,7 +200,7 @@ def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
 
 @dataclass(slots=True)
 class KeyCounts:
-    """The keys and bytes of one namespace, and its expired and evicted keys so far, summed over several shards."""
+    """One namespace's counts of keys, bytes, expirations and evictions, summed over several shards."""
 
     namespace: int
     keys: int = 0

@@ -29,7 +29,7 @@ SPARSE_BYTES_MAX: Final = 128 << 10
 _INDEX_BITS: Final = 14
 _REGISTERS: Final = 1 << _INDEX_BITS
 _RANK_MAX: Final = 64 - _INDEX_BITS + 1
-"""The highest value of a register: one more than the bits of a hash that do not select the register."""
+"""The highest value of a register. It is the number of hash bits that remain after the register's index, plus one."""
 _DENSE_BYTES: Final = _REGISTERS * 6 // 8
 _HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
 """The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
@@ -125,7 +125,9 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
 
 
 def _maxima(first: int, second: int) -> int:
-    """Returns the register-by-register maximum of two HyperLogLogs that are masked with `_EVEN`."""
+    """Returns the register-by-register maximum of two packed HyperLogLogs. In both, every second register must be
+    zeroed with the mask `_EVEN`, which leaves room for guard bits.
+    """
     # A guard bit survives the subtraction exactly where the register of `first` is not lower.
     guards = ((first | _GUARDS) - second) & _GUARDS
     return second ^ (first ^ second) & (guards - (guards >> 6))

@@ -33,8 +33,8 @@ from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX
 CURSOR_END: Final = SLOT_COUNT << HASH_BITS
 """A number above the cursor of every key."""
 SCAN_WINDOW_SLOTS: Final = 256
-"""The most slots that one SCAN covers for a user who may read only some keys. So the SCAN examines at most a 64th of
-the keys that the user may not read, and its cursor reveals nothing about them.
+"""The most slots that one SCAN covers for a user who may read only some keys. This bounds the work on forbidden keys to
+a 64th of them. The cursor advances by whole windows, so it reveals nothing about those keys.
 """
 EXAMINED_KEYS_MAX: Final = 20_000
 """The most keys that one command examines, in about 50 ms. Long keys and costly patterns count several times."""
@@ -81,7 +81,7 @@ class _Listing:
     """
 
     def __init__(self, view: SlotView, name: str, options: ScanOptions) -> None:
-        """Begins the listing of the command `name`. Raises: `InvalidRequest` if the database is sharded."""
+        """`name` is the command's name, for error messages. Raises: `InvalidRequest` if the database is sharded."""
         if not is_pinned(view.call.namespace):
             raise refusal(f"ERR raftcache does not allow '{name}' in a script here. {SHARDED_HINT}")
         rights = view.call.rights
@@ -142,7 +142,7 @@ class _Listing:
         return reached % CURSOR_END
 
     def selected(self) -> Generator[None, None, list[bytes]]:
-        """Returns the found keys that have the wanted type, and still exist after the uncommitted writes."""
+        """Returns the found keys that have the wanted type, except those that the script or transaction has deleted."""
         keys = []
         for position, key in enumerate(self._candidates):
             item = self._view.get(key)

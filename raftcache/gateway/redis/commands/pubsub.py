@@ -25,7 +25,9 @@ channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
 
 
 def _check_names(names: list[bytes], *, channels: bool = False) -> None:
-    """Raises `InvalidRequest` for a name above `NAME_BYTES_MAX`. With `channels`, a keyspace channel may be longer."""
+    """Raises `InvalidRequest` for a name longer than `NAME_BYTES_MAX`. If the names are `channels`, those of keyspace
+    notifications may be longer, because they contain a key.
+    """
     for name in names:
         extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0
         if len(name) > NAME_BYTES_MAX + extra:
@@ -36,8 +38,9 @@ def _check_names(names: list[bytes], *, channels: bool = False) -> None:
 
 
 def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
-    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. The reply waits until all nodes will count the new
-    subscriber. For keyspace events, it also waits until this node watches the changes of all shards.
+    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. It replies only once a count of subscribers from
+    any node would include the new one. For keyspace events, it also waits until this node watches the changes of all
+    shards.
     """
     env = client.env
     client.transaction.refuse_if_open()
@@ -203,7 +206,9 @@ def _check_name(name: bytes, limits: LimitsSection) -> None:
 
 
 def _no_keys(*parameters: object) -> list[bytes]:
-    """Returns no keys. Cluster clients route a shard channel like a key, but here every node serves every channel."""
+    """Declares that a pub/sub command has no keys to be routed by. Redis Cluster routes a shard channel like a key, but
+    here every node serves every channel.
+    """
     return []
 
 

@@ -134,8 +134,8 @@ def count_readable_keys(client: RedisClient) -> FanoutRounds:
 
 
 def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if an argument of SCAN or KEYS exceeds the length limit of a pattern. The check suits
-    every argument, because all valid options are below that limit.
+    """Raises `InvalidRequest` if an argument of SCAN or KEYS is longer than a pattern may be. The caller need not know
+    which argument is the pattern, because all other valid arguments are shorter than that limit.
     """
     check_pattern(argument)
 
@@ -192,8 +192,8 @@ def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
 
 
 def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
-    """Returns the reply of SCAN for a user who may read only some keys. If that user has at most a page of keys with
-    the pattern's prefix, a new scan returns them all at once.
+    """Returns the reply of SCAN for a user who may read only some keys. If the readable keys with the pattern's prefix
+    fit in one page, a scan from cursor 0 returns them all at once.
     """
     pattern = options.pattern
     if options.cursor == 0:

@@ -99,8 +99,8 @@ class _ScriptBridge:
         """The generator of a long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Passes the script's `outcome` to `done`. If raftcache has refused one of its requests, `done` gets that error
-        instead, even if the script has caught it.
+        """Passes the script's `outcome` to `done`. If raftcache has refused one of the script's requests, `done` gets
+        that error instead, even if the script has caught it.
         """
         done(self._refusal or outcome)
 
@@ -271,10 +271,12 @@ class ScriptCommands:
         return commands
 
     def _eval(self, view: SlotView, source: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> object:
-        """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`. Returns the script's reply if a speculative
-        run of it is valid, and otherwise a deferred reply that starts a speculative or an ordinary run.
+        """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`.
 
-        Raises: `Mispredicted` if a speculative run turns out to be invalid.
+        If the script has already run speculatively, it verifies the transcript and returns the script's reply.
+        Otherwise it returns a deferred reply that starts a speculative or an ordinary run.
+
+        Raises: `Mispredicted` if the transcript has a wrong prediction.
         """
         code, flags = _parse_shebang(source)
         lookahead = view.lookahead
@@ -319,8 +321,8 @@ class ScriptCommands:
         )
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
-        """Returns a deferred reply that speculatively runs the script `code` and those directly behind it in its batch,
-        or None if `code` should get an ordinary run.
+        """Returns a deferred reply that speculatively runs the script `code`, together with the scripts that directly
+        follow it in its batch. Returns None if `code` should get an ordinary run.
         """
         if not self._speculator.accepts(view.call.user, code):
             return None
@@ -334,8 +336,8 @@ class ScriptCommands:
         return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
 
     def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
-        """Adds the command `arguments` and the values of its keys to `group`, if it is a script that can run
-        speculatively. Returns whether it is.
+        """Adds a command to `group`, with the current values of its keys, if it is a script that can run speculatively.
+        Returns whether it was added.
         """
         if len(arguments) > 3 + SCRIPT_PARTS_MAX:
             return False
@@ -366,9 +368,10 @@ class ScriptCommands:
     def _start_group(
         self, group: ScriptGroup, lookahead: Lookahead, scripts: list[list[bytes]], done: Callable[[object], None]
     ) -> None:
-        """Starts the speculative runs of `group`. `scripts` holds the arguments of each of its commands. When the runs
-        have ended, their transcripts are stored in `lookahead`. `done` then gets `NOT_RUN`, because the first script
-        has yet to take effect.
+        """Starts the speculative runs of `group`. `scripts` holds the arguments of each of its commands.
+
+        When the runs end, their transcripts are stored in `lookahead`, and `done` gets `NOT_RUN`. A speculative run
+        changes no keys, so the command must be run again to verify and apply its transcript.
         """
 
         def on_transcripts(transcripts: list[Transcript]) -> None:

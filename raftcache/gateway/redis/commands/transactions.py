@@ -77,8 +77,9 @@ class _RunningExec:
         self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
-        """Whether this transaction's KEYS, SCAN and DBSIZE run at the leader of a pinned database, atomically with its
-        commands on keys. If not, these three run as they do outside MULTI, and can handle more keys.
+        """Whether the commands that list keys (KEYS, SCAN, DBSIZE) run at the leader, atomically with the transaction's
+        commands on keys. It applies only to pinned databases. If False, they run as they do outside MULTI, where they
+        can handle more keys.
         """
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes
@@ -115,8 +116,8 @@ class _RunningExec:
         return None
 
     def _next_phase(self, positions: list[int]) -> Steps:
-        """Selects the commands of the next phase. The indexes of those on keys go to `positions`, and the others to
-        `_local_commands`. A command that the user may no longer run gets its error instead.
+        """Selects the commands of the next phase. It appends their indexes to `positions` for commands on keys, and to
+        `_local_commands` for the rest. If the user has lost the right to run a command, its reply is an error.
         """
         while self._next < len(self._calls):
             call = self._calls[self._next]
@@ -217,7 +218,8 @@ def _exec(client: RedisClient) -> object:
 
 
 def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
-    """Returns the deferred reply that runs `transaction`, or nil after a WATCH that failed temporarily.
+    """Returns a `DeferredReply` that runs `transaction`. If an earlier WATCH failed with a temporary error, it returns
+    nil instead, as if a watched key had changed.
 
     Raises: `CommandError` if the transaction is discarded, for example because a queued command was rejected, or it
     must be atomic and spans several slots.

@@ -33,9 +33,11 @@ class Attempt:
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
-        """The slot request to which the response belongs, or the write queue that opens a session."""
+        """The object that waits for the response: a slot request, or a write queue if the attempt opens its session."""
         self.sender: Sender | None = None
-        """The sender that reads the node's reply to `request`, if the owner is a slot request."""
+        """The `Sender` that has sent `request` and will interpret its reply. It is None unless `owner` is a
+        `SlotRequest`.
+        """
         self.shard = shard
         self.leader = leader
         """The shard's leader at the time when the attempt was sent, or None while no leader is known."""
@@ -79,7 +81,9 @@ class AttemptTracker:
         return attempt
 
     def end(self, attempt: Attempt, *, responded: bool) -> bool:
-        """Stops tracking `attempt`, and returns whether it was tracked. `responded` says that its leader is alive."""
+        """Stops tracking `attempt`, and returns whether it was tracked. Pass `responded` if the leader has answered it,
+        so that the leader does not count as silent.
+        """
         if responded:
             self._responsive.add(attempt.leader)
         attempt.request = None

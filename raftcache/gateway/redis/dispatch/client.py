@@ -54,12 +54,12 @@ from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
 from raftcache.shard.request import Consistency
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
-"""A client that holds more bytes than this starts no further command until those in flight have finished. It is the
-size of a full gRPC batch.
+"""While the node buffers more bytes than this for a client, the client's next command waits for those in flight to
+finish. It is the size of a full gRPC batch.
 """
 FAIL_FAST_NS: Final[int] = 100 * NS_PER_MS
-"""For this long after a command has timed out waiting for its database, the next commands fail at once. Otherwise each
-command of a pipeline would wait for a deadline of its own.
+"""After a command has timed out waiting for its database to be fetched or created, later commands fail without waiting
+for this long. Otherwise each command of a pipeline would wait out its own deadline.
 """
 
 
@@ -83,11 +83,11 @@ class _SingleKeyRequest(SlotRequest):
 
 
 class RedisClient(ClientState):
-    """The server's side of one Redis client. It validates each command, and queues it in a transaction, runs it on this
-    node or sends it to the leaders of its slots.
+    """The server's side of one Redis client. It validates each command. Then it either queues the command in a
+    transaction, runs it on this node, or sends it to the leaders of its slots.
 
-    A command that blocks or runs on this node is exclusive: it waits for the earlier commands, and later ones wait for
-    it.
+    A command that blocks or runs on this node is *exclusive*: it waits for the earlier commands, and later ones wait
+    for it.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class RedisClient(ClientState):
         self.tracking: TrackingClient | None = None
         """The client's state of CLIENT TRACKING, or None while that is off."""
         self._blocking_read_keys: list[bytes] | None = None
-        """The keys of a tracking client's running XREAD BLOCK, or None."""
+        """The keys of the running XREAD BLOCK if CLIENT TRACKING is on, and otherwise None."""
 
         # These depend on the port to which the client is connected.
         self.mode = "standalone"
@@ -119,7 +119,7 @@ class RedisClient(ClientState):
         """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
 
         self.pinned = False
-        """Whether the database of the last command on keys was pinned."""
+        """Whether the client's last command on keys used a database that is a pinned namespace."""
         self._given_up_ns = 0
         """Until this monotonic time, a command fails at once instead of waiting for a database that this node does not
         know.
@@ -182,8 +182,8 @@ class RedisClient(ClientState):
             self.tracker.before_send(self.tracking, command, arguments, key_count)
 
     def refresh_access(self) -> bool:
-        """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked.
-        Returns False if its password must be checked first; the connection continues after that.
+        """Rechecks the client's credentials and its rights to its subscriptions, and disconnects it if they were
+        revoked. Returns False if the client must wait for a password check, after which its connection resumes.
         """
         if not self.access.refresh():
             return False
@@ -290,7 +290,7 @@ class RedisClient(ClientState):
         self.env.loop.call_later(RETRY_DELAY_SECONDS, partial(self._start_again, arguments, pending))
 
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
-        """Makes another attempt to start a command that waits for its database, or for the tracking of its changes."""
+        """Retries a command that had to wait until its database was fetched or created, or CLIENT TRACKING was ready."""
         self._exclusive = None
         self._start(arguments, pending)
         self.connection.request_turn()
@@ -316,7 +316,9 @@ class RedisClient(ClientState):
         return None
 
     def _on_begun(self, name: bytes, pending: PendingReply, error: object) -> None:
-        """Replies with `error` if it is an exception. Any other value means that the command `name` has started."""
+        """Handles the outcome of starting the command `name`. If `error` is an exception, it becomes the reply; any
+        other value means success.
+        """
         if isinstance(error, (CommandError, RaftCacheError)):
             self.complete(pending, encode(on_rejected(self, name, error), self.protocol))
 

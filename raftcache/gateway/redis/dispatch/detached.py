@@ -10,8 +10,10 @@ from raftcache.gateway.redis.protocol.replies import CommandError
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
-    """Runs Redis key commands as the newly created `client`, in its namespace, and returns their encoded replies. The
-    commands of each slot run atomically. A cancellation takes effect only after all commands have finished.
+    """Runs Redis key commands without a Redis connection, for an admin call, and returns their encoded replies.
+
+    `client` must be newly created, and supplies the login and the namespace. The commands of each slot run atomically.
+    A cancellation takes effect only after all commands have finished.
 
     Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
     slot and the commands fail as a whole, it raises that error too.

@@ -97,8 +97,8 @@ class Dispatcher(SenderContext):
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Sends the new requests, the due retries and the waiting writes. It is called once per event-loop iteration,
-        and leaves what it has no time for to the next.
+        """Sends new requests, retries whose delay is over, and queued writes. It is called once per event-loop
+        iteration. Work beyond its time budget waits for the next call.
         """
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
@@ -238,7 +238,9 @@ class Dispatcher(SenderContext):
         self._begin_attempt(slot_request, slot_request.shard, request).sender = sender
 
     def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
-        """Queues `request` for the node. Returns the attempt that tracks it, which is also stored in `request.token`."""
+        """Queues `request` to be submitted to `shard`. Returns the attempt that tracks it, which is also stored in
+        `request.token`. `owner` is the `SlotRequest` or `WriteQueue` that waits for the reply.
+        """
         attempt = self._attempts.begin(owner, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
         self._requests.append(request)
@@ -262,7 +264,9 @@ class Dispatcher(SenderContext):
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Passes each of the node's replies to its request's `Sender`, or to the write queue that asked for a session."""
+        """Passes each reply from a shard to the `Sender` of its request. The reply to opening a session goes to the
+        write queue that needs the session.
+        """
         for reply in replies:
             attempt: Attempt = reply.token
             owner, sender = attempt.owner, attempt.sender
@@ -292,7 +296,7 @@ class Dispatcher(SenderContext):
             self.on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
-        """Treats the outcome of an abandoned leader call as unknown."""
+        """Ends an attempt with `OutcomeUnknown`, because its shard's leader has changed or does not respond."""
         self._on_call_response(
             attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not respond")
         )

@@ -64,8 +64,8 @@ def covers_own_slots_only(client: RedisClient) -> bool:
 
 
 def require_known_slots(client: RedisClient) -> None:
-    """Refuses a cluster client whose slot map may be out of date. By asking each master in that map, the client could
-    miss a slot or count one twice.
+    """Refuses a command such as KEYS from a cluster client whose slot map may be out of date. The client sends the
+    command to each master in its map, so with a stale map it could miss a slot or count one twice.
 
     Raises: `Unavailable` while slots are moving; `CommandError` (CLUSTERDOWN), once, if the client's map may predate
     the last change of this node's slots. CLUSTERDOWN makes clients reload the map, whereas MOVED would only redirect

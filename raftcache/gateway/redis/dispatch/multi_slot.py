@@ -22,15 +22,17 @@ from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
 PIECE_OVERHEAD_BYTES: Final = 128
-"""The memory that is counted for each command of a multi-slot request, or for each key of a divided command."""
+"""The bytes charged to a client for each command of a multi-slot request. A command that is split by key, such as MGET,
+is charged once per key.
+"""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Replies that total at most this many bytes are merged in one step. Larger ones are merged step by step, within the
 time budget of the `Pacer`.
 """
 DELETED_IN_ONE_STEP_MAX: Final = 16
-"""The number of deletes that always fit into one transaction. A request to a pinned database that has more deletes, and
-no other command, is sent as a `DeleteKeys`. That operation has no limit on the number of keys or the size of their
-values.
+"""The number of deletes that always fit into one transaction. If a request to a pinned database consists only of
+deletes and has more than this, it is sent as one `DeleteKeys` instead. That operation limits neither the number of keys
+nor the size of their values.
 """
 
 
@@ -44,7 +46,7 @@ class _SlotPart(SlotRequest):
         """The position of each of this part's commands among the commands of all parts."""
 
     def pack_deleted_keys(self) -> Steps:
-        """Joins the commands into one `DeleteKeys` if all are DELs of one key. Each still gets its own reply."""
+        """Joins the commands into one `DeleteKeys` if each is a single-key DEL. Each still gets its own reply."""
         packed, joined = bytearray(), [b"DEL"]
         for arguments in self.commands:
             if arguments[0] != b"DEL":
@@ -95,8 +97,8 @@ class MultiSlotRequest:
     def start(self, watch_versions: list[bytes] | None = None, *, is_alone: bool = False) -> Steps:
         """Groups the commands by slot, and sends each group to its leader.
 
-        `watch_versions` is as in `LeaderCall`, and requires that all commands use one slot. `is_alone` says that the
-        request is a single command outside a transaction.
+        `watch_versions` are the version tags that WATCH has noted (see `LeaderCall`). With them, all commands must use
+        one slot. `is_alone` says that the request is a single command outside a transaction.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -176,7 +178,9 @@ class MultiSlotRequest:
         self._count_part()
 
     def _repeat_by_key(self, refused: _SlotPart) -> None:
-        """Sends the `refused` read again key by key, because its database has changed between pinned and sharded."""
+        """Retries the `refused` read as one request per key. Its database has changed between pinned and sharded, so
+        its keys may no longer share a slot.
+        """
         parts: list[SlotRequest] = []
         for position, arguments in enumerate(refused.commands):
             part = _SlotPart(self, self._client, self._queues, refused.slot)

@@ -150,8 +150,8 @@ class _PutManySender(Sender):
 
 
 class GroupedPuts(_PutManySender):
-    """Sends the puts of several requests as one `PutMany`, with the deadline and the session stamp of the first. The
-    group is sent only once: each request keeps its own sender for retries.
+    """Sends the puts of several requests as one `PutMany`, with the first request's deadline and session stamp. If that
+    fails, each request is retried separately through its own sender.
     """
 
     def __init__(self) -> None:
@@ -259,7 +259,7 @@ class MergedReads(Sender):
             )
 
     def _results_in_order(self) -> list[GetResult] | None:
-        """Returns the result of each read, or None if one has failed or has overtaken another."""
+        """Returns the result of each read, or None if a read has failed or saw an older revision than the one before."""
         results: list[GetResult] = []
         for token in self._tokens:
             result = self._results[token]
@@ -402,7 +402,7 @@ def _plain_put(operation: KeyOperation | None) -> Put | None:
 
 
 def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) -> None:
-    """Records in a write `request` the size of its `operation`, and whether its reply is always small."""
+    """Notes in `request` how large its write `operation` is, and whether the reply is sure to be small."""
     request.size = operation.request_bytes()
     request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
 

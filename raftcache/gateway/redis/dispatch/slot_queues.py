@@ -74,11 +74,12 @@ class SlotQueues(RequestOwner):
         self._busy: set[Slot] = set()
         """The slots that have a *current* request: one that is in flight, or waits in `_overflow`."""
         self._waiting: dict[Slot, deque[SlotRequest]] = {}
-        """The requests that wait behind the current request of their slot, oldest first."""
+        """For each slot, the requests that wait for an earlier request on that slot to finish, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
-        """The current requests that are not sent yet, because `IN_FLIGHT_MAX` others are in flight."""
+        """The requests that are first in line for their slot, but unsent because `IN_FLIGHT_MAX` others are in flight.
+        """
         self._holding = False
-        """Whether the requests for a pinned database wait for `release`."""
+        """Whether requests for a pinned database are held back until `release`, so that they can be merged."""
 
     def hold(self) -> None:
         """Makes the next requests for a pinned database wait until `release` is called, so that they can be merged."""

@@ -31,7 +31,7 @@ class GatewaySession:
         self.in_flight_bytes = 0
         """The total `SlotRequest.size` of the writes that hold a sequence number."""
         self._released: set[int] = set()
-        """The sequence numbers above `first_unacked` that have been released."""
+        """The sequence numbers of writes that finished out of order, so that `first_unacked` cannot pass them yet."""
 
     def assign_sequence(self, request: "SlotRequest") -> None:
         """Gives a write the next sequence number, or one for each of its puts, and counts its bytes as in flight."""
@@ -69,17 +69,19 @@ class RequestOwner:
         raise NotImplementedError
 
     def time_out_overflow(self) -> None:
-        """Fails the requests that are held back because too many are in flight. It is called when another request has
-        timed out, so that a command on many slots does not wait for many deadlines in a row.
+        """Fails the overflow: the requests that are still unsent because too many are in flight. It is called when
+        another request times out. Otherwise a command on many slots could wait through one timeout after another.
         """
         raise NotImplementedError
 
 
 class SlotRequest:
-    """Commands of one client on one slot that take effect atomically, with the state of their delivery. An attempt is
-    one sending of the request. A write is in doubt if a failed attempt may have taken effect.
+    """One client's commands on one slot, which take effect atomically. It also tracks their delivery to the shard.
 
-    Subclasses define where the replies go. The client's namespace and protocol do not change while it is in flight.
+    Each time the request is sent is an *attempt*. A write is *in doubt* if a failed attempt may have taken effect.
+
+    Subclasses define where the replies go. The client's namespace and protocol do not change while the request is in
+    flight.
     """
 
     def __init__(
@@ -103,8 +105,8 @@ class SlotRequest:
         """How to run the request as one operation. Only a request with a single command can have this."""
         self.writes = writes
         self.keys: list[bytes] | None = None
-        """The keys if the request is a single command, and otherwise None. If its database changes between pinned and
-        sharded, the request continues only if these still share a slot.
+        """The keys if the request is a single command, and otherwise None. They serve to route the request again if its
+        database changes between pinned and sharded. That works only if they still share a slot.
         """
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
@@ -115,11 +117,11 @@ class SlotRequest:
         self.begun_ns = 0
         self.namespace = 0
         self.namespaces_epoch = 0
-        """The epoch of the list of namespaces in which `namespace` was looked up. Neither changes while the write is in
+        """The epoch of the namespace list when `namespace` was looked up. Both fields stay fixed while the write is in
         doubt.
         """
         self.routed_slot = slot
-        """The slot in which `namespace` stores the commands' keys."""
+        """The slot that the request is sent to: that of its keys, or the only slot of a pinned namespace."""
         self.shard = ShardId(-1)
         """The shard that owned `routed_slot` when the request was last routed. `session` belongs to this shard."""
         self.operation: KeyOperation | None = None
@@ -127,17 +129,21 @@ class SlotRequest:
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False
-        """Whether the reply of this write is small whatever data is stored. It selects the write's `WriteQueue`."""
+        """Whether this write's reply is sure to be small, regardless of the stored data. It selects the `WriteQueue`.
+        """
         self.session: GatewaySession | None = None
         self.sequence = 0
         self.oldest_unacked = False
-        """Whether the last attempt had the session's lowest unacknowledged sequence number."""
+        """Whether this was the session's oldest unacknowledged write when it was last sent. If such a write gets
+        `SessionWindow`, its sequence number can never be applied, so it is no longer in doubt.
+        """
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
 
     def continue_in_doubt_as(self, parts: list["SlotRequest"]) -> None:
-        """Splits this write in flight into `parts`. Each part takes over one of the write's sequence numbers, and is
-        marked as in doubt. The parts are sent again one by one, before any later request for the slot.
+        """Replaces this merged write, whose outcome is unknown, with its `parts`. Each part takes over one of the
+        write's sequence numbers, and is marked as in doubt. The parts are sent again one by one, before any later
+        request for the slot.
         """
         session = self.session
         assert session is not None, "a write in flight has no session"
@@ -155,8 +161,8 @@ class SlotRequest:
         return False
 
     def is_blocking(self) -> bool:
-        """Returns whether the request runs a blocking command such as BLPOP. Such a request is retried only while it is
-        in doubt. Those retries ignore its deadline, and stop when it `is_withdrawn`.
+        """Returns whether the request runs a blocking command such as BLPOP. Such a request is retried only while an
+        earlier attempt may have taken effect. Those retries go on past its deadline, until `is_withdrawn` is true.
         """
         return False
 
@@ -207,7 +213,9 @@ class Sender:
         raise NotImplementedError
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
-        """Returns whether the session stores `error` as the write's result, so that every attempt is refused alike."""
+        """Returns whether `error` is the write's final result, which the session caches for retries. If so, no attempt
+        can have taken effect.
+        """
         return isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound))
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
@@ -244,7 +252,7 @@ class SenderContext:
         raise NotImplementedError
 
     def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
-        """Tells a write's queue that its reply had `size` bytes, so that it can adapt how many writes are in flight."""
+        """Reports the size of a write's reply, in bytes. The write queue uses it to limit the writes in flight."""
         raise NotImplementedError
 
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:

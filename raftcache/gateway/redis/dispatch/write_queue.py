@@ -20,7 +20,7 @@ from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRe
 from raftcache.ids import ShardId
 
 SMALL_REPLY_BYTES_MAX: Final = 64
-"""A write's reply counts as small if its value can never exceed this many bytes. Any integer fits."""
+"""A write has a `small_reply` if it can never return more than this many bytes. Any integer fits."""
 IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 """A queue stops sending writes while it has this many bytes in flight, enough for several full log entries. Further
 writes wait in the queue, where they can still be refused without having taken effect.
@@ -28,7 +28,7 @@ writes wait in the queue, where they can still be refused without having taken e
 
 
 class WriteQueue:
-    """The writes to one shard that wait for a sequence number."""
+    """The writes to one shard that wait for a sequence number from the gateway's session, which they need to be sent."""
 
     def __init__(self, shard: ShardId, limits: LimitsSection) -> None:
         self.shard = shard

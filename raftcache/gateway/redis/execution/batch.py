@@ -41,14 +41,14 @@ BATCH_BYTES: Final = 1 << 20
 `limits.transaction_bytes_max`.
 """
 BATCH_KEYS: Final = 1024
-"""A batch starts no further call once it has read and changed this many keys and pages, because every replica applies
-its commit in one step.
+"""A batch starts no further call once its read keys, changed keys and changed pages add up to this number. That bounds
+the commit, which every replica applies in one step.
 """
 ENCODED_AT_ONCE_MAX: Final = 64
 """The most changed pages of collections that a batch encodes without a pause, which takes about a millisecond."""
 BATCH_NS: Final[int] = 50 * NS_PER_MS
-"""After this time a batch with a finished call starts no further command, so that slow calls do not delay the
-responses of the quick ones before them.
+"""How long a batch may keep starting commands, so that slow calls do not delay the responses of the quick ones before
+them. The batch's first call is exempt.
 """
 
 
@@ -73,20 +73,20 @@ class CallBatch:
         self.finished: list[RunningCall] = []
         """The calls that have run to their end on `view`, in order."""
         self.view: BatchView | None = None
-        """The keys as the finished calls have left them, or None before the calls run."""
+        """The slot's keys with the uncommitted writes of the finished calls applied, or None before the calls run."""
         self.has_read_index = False
         """Whether the leader's state is known to hold every write that was acknowledged before the calls arrived."""
         self.conflicts = 0
-        """How often another write has changed the keys that the calls had read, so that they had to run again. A failed
-        comparison of keys that were read without a read index does not count.
+        """The number of times that the calls had to run again, because another write changed keys that they had read. A
+        read-only run without a read index does not count, since it may just have read stale data.
         """
         self.latch: Latch | None = None
         self.reply: Reply | None = None
-        """The node's reply to the batch's last operation, until the executor has handled it."""
+        """The reply to the operation that was last submitted for the batch, until the executor has handled it."""
         self.is_committing = False
-        """Whether the batch's last operation is a write."""
+        """Whether the operation last submitted for the batch writes to the log, as opposed to only reading."""
         self.is_refusing = False
-        """Whether the batch's last operation is a `refusal_commit`, which stores only an error response."""
+        """Whether the operation last submitted for the batch is a `refusal_commit`, which only records an error."""
         self._held_bytes = 0
         self._changed_pages = 0
         self._ends_ns = 0
@@ -102,13 +102,15 @@ class CallBatch:
                 calls.append(queue.popleft())
 
     def begin(self, reader: LeaderReader, now_ns: int) -> BatchView:
-        """Starts a run of the batch's calls on the keys that `reader` reads, and returns its empty view."""
+        """Starts a run of the batch's calls. Returns a new view for them, which reads keys through `reader`."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
         self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS
         return view
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
-        """Returns whether the batch has a finished call, and has reached its limit on memory, keys or time."""
+        """Returns whether the batch should commit now, because it has reached its limit on memory, keys or time. It is
+        never full before its first call has finished, so every batch makes progress.
+        """
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
             or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
@@ -130,7 +132,7 @@ class CallBatch:
             self.queue.appendleft(run)
 
     def discard_run(self) -> None:
-        """Discards the view and the responses, so that all calls of the batch run again."""
+        """Discards the batch's uncommitted writes and its responses, so that all its calls run again."""
         if self.unfinished:
             self.unfinished[0].reset()
         for run in reversed(self.finished):
@@ -182,7 +184,9 @@ class CallBatch:
         return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
 
     def refusal_commit(self, refusal: RaftCacheError) -> OptimisticCommit:
-        """Finishes the batch's only call with `refusal`, and returns the commit that stores just that response."""
+        """Fails the batch's only call with the error `refusal`. Returns a commit that changes no key, and only records
+        the error as the call's response.
+        """
         text = error_text(refusal).encode("utf-8", "surrogateescape")
         self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
         self.finish_call()
@@ -190,5 +194,5 @@ class CallBatch:
         return self.commit_of([], [], stamped=True)
 
     def calls(self) -> list[RunningCall]:
-        """Returns all calls of the batch that have no response yet, in order."""
+        """Returns the batch's finished and unfinished calls, in order."""
         return self.finished + list(self.unfinished) if self.unfinished else self.finished

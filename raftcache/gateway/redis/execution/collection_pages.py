@@ -25,8 +25,9 @@ class CollectionPages(PageSource):
         self._prefix = b""
 
     def read_page(self, number: int) -> bytes:
-        """Returns a stored page. Raises: `CollectionChanged`; another `RaftCacheError` beyond a limit, or if this node
-        no longer leads.
+        """Returns a stored page.
+
+        Raises: `CollectionChanged`; another `RaftCacheError` if the call exceeds a limit or this node no longer leads.
         """
         stored = self.stored
         assert stored is not None, f"a new collection has no page {number}"

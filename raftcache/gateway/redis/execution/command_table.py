@@ -40,8 +40,8 @@ STEP_ARGUMENTS_MAX: Final = 10_000
 """The most arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
-"""The placeholder that the client's node uses as the slot of every key of a pinned database. The real slot changes with
-each flush, so it is looked up only when a request is sent.
+"""A placeholder for the slot of a pinned database, used on the client's node. FLUSHDB changes the real slot, so that is
+looked up only when a request is sent.
 """
 
 READ: Final = 1
@@ -62,7 +62,9 @@ class RequiredRight(Enum):
     KEYS = "keys"
     """The user must have the rights that `RedisCommand.key_access` lists for the command's keys."""
     SOME_READ = "some read"
-    """The user must be allowed to read some keys of the selected database. The command must leave out the others."""
+    """The user must be allowed to read at least some keys of the selected database. The command must hide the keys that
+    the user may not read.
+    """
     WRITE_DATABASE = "write database"
     """The user must be allowed to write all keys of the selected database."""
     WRITE_ALL_DATABASES = "write all databases"
@@ -136,17 +138,18 @@ class SteppedReply:
 
 @dataclass(slots=True)
 class Wait:
-    """The timeout and the wake-up condition of one blocking Redis command. A command that replies nil is retried
-    whenever one of its keys holds a collection of `value_type` with elements for the command. In a transaction or a
-    script it runs only once.
+    """The timeout and the wake-up condition of one blocking Redis command, such as BLPOP.
+
+    If the command replies nil, it blocks. It is retried whenever one of its keys is a collection of `value_type` with
+    elements to take. In a transaction or a script it never blocks.
     """
 
     value_type: ValueType
     timeout_ms: int
     """The time after which the client gets a nil array, or 0 if it waits for ever."""
     count: int = 1
-    """The most elements that the command removes. If this is 0, the command is retried after every write to one of its
-    keys, and must call `SlotView.wait_for_writes` when it finds nothing.
+    """The most elements that the command removes. A command that removes none (0) is retried after every write to one
+    of its keys, and must call `SlotView.wait_for_writes` when it finds nothing.
     """
     first_key_only: bool = False
     """Whether the command waits only for its first key, because the others are destinations."""
@@ -192,8 +195,9 @@ class RedisCommand(Generic[AnyClient]):
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.creates_keys = "denyoom" in self.flags
-        """Whether the command fails at once if one of its keys cannot be stored, for example because it is too long.
-        Other commands treat such a key as absent, and fail only if they try to store it, as RENAME may.
+        """Whether the command may add data (Redis' flag `denyoom`). Such a command fails at once if one of its keys
+        cannot be stored, for example because it is too long. Other commands treat such a key as absent, and fail only
+        if they try to store it, as RENAME may.
         """
         self.key_positions: tuple[int, int, int] = self.parser.key_positions
         declares_keys = self.key_positions[0] > 0 or self.parser.key_count_at > 0
@@ -221,25 +225,31 @@ class RedisCommand(Generic[AnyClient]):
         self._find_keys: Callable[..., list[bytes]] | None = find_keys
         """Returns the keys of a command whose syntax does not declare them, such as XREAD."""
         self.rewrite: Callable[..., list[bytes]] | None = rewrite
-        """Returns the arguments to run instead, using what only the client's node knows. For example, it turns EVALSHA
-        into EVAL. It runs before the user's rights are checked, and must store nothing.
+        """A callback that returns new arguments for the command, with data that only the client's node has. For
+        example, it turns EVALSHA into EVAL. It runs before the user's rights are checked, and must store nothing.
         """
         self.on_accepted: Callable[..., None] | None = on_accepted
         """Called on the client's node when the command has passed all checks, before it is queued or run."""
         self.serve: Callable[..., object] | None = serve
         """Executes the command on the client's node, and returns its reply."""
         self.lists_keys: bool = run is not None and self.needs is RequiredRight.SOME_READ
-        """Whether the command lists or counts keys, and can do so at the leader in a pinned database's transaction."""
+        """Whether the command lists or counts a database's keys, and has a `run` callback. In a pinned database, such a
+        command can run at the leader, as part of a transaction or script.
+        """
         self.on_keys: bool = serve is None or declares_keys or find_keys is not None or self.lists_keys
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.in_multi = in_multi
-        """When `serve` is called inside MULTI: `now`, without queueing; `after` the transaction's commands on keys; or
-        `between` the commands queued before it and those queued after it.
+        """When `serve` runs if the command is sent inside MULTI:
+
+        - `now`: at once, without being queued.
+        - `after`: during EXEC, after the transaction's commands on keys.
+        - `between`: during EXEC, at its own place in the queue.
         """
         self.while_subscribed = while_subscribed
         """Whether a RESP2 client may send the command while it has subscriptions."""
         self.paced = paced or multi_slot is not None
-        """Whether the command handles a few arguments at a time, so that it may exceed `STEP_ARGUMENTS_MAX`."""
+        """Whether the command processes its arguments a few at a time, and so may have more than `STEP_ARGUMENTS_MAX`.
+        """
         self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
         """The argument limit, which applies unless the command is `paced`. A `bulk` command, such as SADD, has a higher
         limit, because it has few keys and runs in steps.
@@ -255,8 +265,8 @@ class RedisCommand(Generic[AnyClient]):
         return self._holds(self._reads_if, arguments)
 
     def reads_any_key(self, arguments: list[bytes]) -> bool:
-        """Returns whether these arguments make the command read keys that it does not name, as a pattern of SORT does.
-        The user must then be allowed to read all keys.
+        """Returns whether the command may read arbitrary keys with these arguments, as in `SORT ... BY pattern`. The
+        user must then be allowed to read all keys.
         """
         return self._holds(self._reads_any_key_if, arguments)
 

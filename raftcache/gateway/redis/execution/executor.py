@@ -106,8 +106,8 @@ class LeaderExecutor:
         self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
-        """The calls that wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
-        for as long as it has a batch in progress.
+        """The calls that wait to join a batch, by shard, slot and namespace. A slot's queue exists, even if empty, for
+        as long as a batch of that slot is in progress.
         """
         self._due: list[CallBatch] = []
         self._requests: list[Request] = []
@@ -155,7 +155,9 @@ class LeaderExecutor:
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Gives each of the node's replies to its batch, which continues in the next event-loop iteration."""
+        """Receives the replies to the requests that batches have submitted, such as commits. Each of those batches
+        continues in the next event-loop iteration.
+        """
         for reply in replies:
             batch: CallBatch = reply.token
             batch.reply = reply
@@ -171,7 +173,9 @@ class LeaderExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues `operation` for the local replica, with the calls' earliest deadline and oldest namespace epoch."""
+        """Queues the batch's commit or read, `operation`, for the local replica. The request gets the earliest deadline
+        and the oldest namespace epoch among the batch's calls.
+        """
         request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, local_only=True, latch=batch.latch)
         for run in batch.calls():
             request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
@@ -301,7 +305,7 @@ class LeaderExecutor:
         return True
 
     def _on_deferred_reply(self, batch: CallBatch, run: RunningCall, reply: object) -> None:
-        """Records the deferred reply of a command of `run`, and continues the batch."""
+        """Records the reply of a command that finished asynchronously, such as a script, and continues the batch."""
         if isinstance(reply, RaftCacheError):
             run.failure = reply
         elif reply is not NOT_RUN:
@@ -318,7 +322,8 @@ class LeaderExecutor:
     # --- Ending -------------------------------------------------------------------------------------------------------
 
     def _on_reply(self, batch: CallBatch, reply: Reply) -> bool:
-        """Handles the node's reply to the last commit or read of `batch`, and returns whether its calls must run now.
+        """Handles the result of the commit or read that `batch` submitted last. Returns True if the caller must now run
+        the batch's calls, for the first time or again.
 
         Raises: `RaftCacheError` if the operation has failed, or the batch has had too many conflicts.
         """
@@ -367,12 +372,13 @@ class LeaderExecutor:
             self.on_written(batch.shard, batch.namespace, batch.view.written)
 
     def _fail(self, batch: CallBatch, error: RaftCacheError) -> None:
-        """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions:
+        """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions.
 
-        - If several calls were refused and only some may be the cause, they run again one by one.
-        - A retried call is refused through the Raft log if the cause is an invalid request, a flushed database or a
-          split shard. An earlier attempt may have committed, and the session then returns that attempt's result
-          instead.
+        If the batch has several calls and only some of them may have caused the error, they run again one by one.
+
+        A retried call may already have committed in an earlier attempt. So if the cause is an invalid request, a
+        flushed database or a split shard, the refusal goes through the Raft log. There the session replaces it with the
+        earlier attempt's result, if there is one.
         """
         batch.discard_run()
         calls = batch.calls()

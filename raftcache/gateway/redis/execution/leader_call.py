@@ -28,16 +28,18 @@ class LeaderCall:
     stamp: SessionStamp | None
     """The session and sequence number that deduplicate retries, or None if no command writes."""
     watch_versions: list[bytes]
-    """The version tags that WATCH has noted. The first commands are then one WATCH per key, which must return these
-    tags. The call stops at the first tag that differs.
+    """The version tags that WATCH has noted. To check them, the call's commands begin with one WATCH per key, which
+    returns the key's current tag. The call stops at the first tag that differs.
     """
     commands: list[list[bytes]]
     sender: int
-    """A number that identifies the client's connection. The scripts of different connections take turns."""
+    """A number that identifies the client's connection, so that the leader can let connections take turns at running
+    scripts.
+    """
     user: U32 = 0
     """The id of the client's user. The scripts of different users run in different processes."""
     rights: bytes = b""
-    """The encoded `KeyRights` for the commands of scripts. Without them, scripts can use no key."""
+    """The user's encoded `KeyRights`, which limit what the call's scripts may do. If empty, scripts can use no key."""
     timeout_ns: int = 0
     """The time that was left when the call was sent. It travels in place of `deadline_ns`, because clocks differ."""
     deadline_ns: Local[int] = 0
@@ -52,16 +54,20 @@ class LeaderResult:
     messages: list[bytes]
     """The pub/sub messages of the call's scripts. The node that sent the call publishes them."""
     refusal: bytes = b""
-    """If not empty, the text of an error for the whole call. No attempt has had an effect, and none will."""
+    """The error text if the whole call was refused, or empty. No attempt of a refused call ever takes effect."""
     hits: int = 0
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
     forbidden: str = ""
-    """The missing right, in words, if a script's command was refused. The client's node adds it to the audit log."""
+    """If a script's command was denied, a description of the right that the user lacks. The client's node adds it to
+    the audit log.
+    """
     wait_hint: list[bytes] | None = None
-    """Tells the client's node how to repeat a blocking read, such as XREAD, that has found nothing. The first item is
-    the shard's revision in decimal. The others replace the command's last arguments, such as XREAD's `$` by an id. It
-    is empty or None for other commands.
+    """Tells the client's node how to repeat a blocking read, such as XREAD, that has found nothing. It is empty or None
+    for other commands.
+
+    The first item is the shard's revision in decimal. The other items replace the command's last arguments: for
+    example, a stream id replaces XREAD's `$`.
     """
     ttl_ms: U32 = 0
     """The shortest TTL of the keys that the commands have read, or 0 if none has one. It is capped at 49 days."""

@@ -9,7 +9,7 @@ from raftcache.gateway.redis.execution.limits import check_call_size
 from raftcache.ids import REDIS_SERVER
 
 CALL_HEAD_BYTES: Final = 512
-"""An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""
+"""An upper bound on the fixed overhead, in bytes, of an encoded leader call or of the log entry that it causes."""
 
 _CALL: Final[DataclassFormat[LeaderCall]] = DataclassFormat("a leader call", {1: LeaderCall})
 LEADER_RESULT: Final[DataclassFormat[LeaderResult]] = DataclassFormat("the result of a leader call", {1: LeaderResult})

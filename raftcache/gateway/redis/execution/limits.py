@@ -35,8 +35,8 @@ KEPT_ITEM_BYTES: Final = 96
 """The memory that an item of a decoded page takes beyond its bytes: two `bytes` objects, and their places in lists."""
 
 CALL_ARGUMENTS_MAX: Final = 65_536
-"""The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
-step. That takes about a microsecond per argument. It is enough for a SET and an EXPIRE of `CALL_KEYS_MAX` keys.
+"""The maximum total number of arguments in one leader call: enough for a SET and an EXPIRE of `CALL_KEYS_MAX` keys. It
+is limited because a call is encoded and decoded in one step, at about a microsecond per argument.
 """
 WORK_BYTES_MAX: Final = 1 << 30
 """The maximum bytes of all values and replies that the commands of a leader call produce, including those that are
@@ -77,7 +77,7 @@ class CostMeter:
         self._reserve_memory()
 
     def count_write(self, size: int, *, replaced: int) -> None:
-        """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier."""
+        """Counts a write of `size` bytes. `replaced` is the size of this call's earlier write that it overwrites."""
         self._written_bytes += size - replaced
         if self._written_bytes > (bytes_max := self._gateway.limits.transaction_bytes_max):
             raise BatchTooLarge(
@@ -119,8 +119,8 @@ class CostMeter:
             )
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
-        """Counts the size of a reply, and only then encodes it. `kept` is False for a reply that only a script sees,
-        whose memory is not counted.
+        """Checks the size of a reply against the limits, and only then encodes it. `kept` is False if the reply goes to
+        a script instead of the client. Such a reply does not count as memory in flight.
         """
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)

@@ -11,8 +11,8 @@ from typing import Final
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 
 NOT_RUN: Final = object()
-"""The placeholder reply of a script that has so far only run speculatively. It makes the executor run the command
-again.
+"""Stands in for a script's reply when only its speculative run has finished. The executor records no reply for it, and
+runs the same command again.
 """
 
 
@@ -45,8 +45,8 @@ class Lookahead:
         self.speculates = True
         """Whether scripts of the batch may run speculatively. They may not once a prediction was wrong."""
         self.given_up = 0
-        """How many speculative runs of the batch were abandoned. Scripts are sent to run in groups, and an abandoned
-        run skips the rest of its group. So each abandoned run halves the size of later groups.
+        """How many speculative runs of the batch were abandoned. Scripts are sent to the Lua process in groups, and an
+        abandoned run wastes the rest of its group. To waste less, the group size is halved each time.
         """
         self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
         """The arguments of the next scripts in order, each with its transcript, or None if its run was abandoned."""

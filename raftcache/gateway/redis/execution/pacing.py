@@ -27,8 +27,8 @@ finding the slot of a key takes 4 us for each KiB.
 
 
 def arguments_at_once(arguments: list[bytes], key_step: int) -> int:
-    """Returns how many of a command's `arguments` may be processed in one step, which is an even number. `key_step` is
-    the distance between the keys after the command's name, such as 2 for MSET, or 0 if there are no keys.
+    """Returns how many of a command's `arguments` may be processed in one step: an even number, which is lower if the
+    keys are long. Every `key_step`-th argument is a key, such as every second for MSET; 0 means no keys.
     """
     if len(arguments) > LONG_AT_ONCE_MAX and key_step and max(map(len, arguments[1::key_step])) > LONG_KEY_BYTES:
         return LONG_AT_ONCE_MAX

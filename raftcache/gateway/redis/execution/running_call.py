@@ -36,9 +36,11 @@ class RunningCall:
         self.steps: Steps | None = None
         """The generator of a long command that has paused, or None."""
         self.failure: RaftCacheError | None = None
-        """The error with which a command that finished asynchronously has ended the call, or None."""
+        """The error of a command that finished asynchronously, or None. It fails the whole call."""
         self.response = b""
-        """The encoded result of the last run, which is valid only once its batch is committed or confirmed."""
+        """The encoded result of the last run. It is valid only once the batch's writes are committed, or its reads
+        confirmed.
+        """
         self._limits = gateway.limits
         self._done = done
         self._aborted = False
@@ -72,7 +74,9 @@ class RunningCall:
         self.replies.append(data)
 
     def end(self, view: SlotView) -> None:
-        """Ends a run that has no further command: adds the effect of `view` to its batch, and encodes `response`."""
+        """Finishes a run after its last command. It merges the changes of `view` into the batch, and encodes
+        `response`.
+        """
         view.merge()
         ttl_ms = min(view.ttl_ms, 0xFFFF_FFFF)
         self.response = LEADER_RESULT.encode(

@@ -25,7 +25,7 @@ class SlotSizes:
         self._keyless_bytes = CALL_HEAD_BYTES
         """The bytes that count for every slot: the fixed overhead, and keyless scripts, which may run in any slot."""
         self._key_bytes: dict[bytes, int] = {}
-        """The estimated bytes of each key in the commit. A key counts once, however many commands use it."""
+        """The estimated bytes that each key adds to the log entry. A key counts once, however many commands use it."""
         self._keys: dict[Slot, int] = {}
         """The number of distinct keys in each slot."""
         self._arguments: dict[Slot, int] = {}

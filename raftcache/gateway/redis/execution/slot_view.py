@@ -73,7 +73,9 @@ def expiry_in(left_ms: int) -> KeyExpiry:
 
 
 def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """Returns the expiry at the Unix time `time_ms`. A past or unstorable time becomes a duration from `now_ms`."""
+    """Returns the expiry at the Unix time `time_ms`. If that time has passed or is outside the storable range, the
+    expiry is expressed as a duration from `now_ms`.
+    """
     if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
         return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
     return expiry_in(time_ms - now_ms)
@@ -92,7 +94,9 @@ class ViewEntry:
 
 
 def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
-    """Returns a stored key as commands see it. A sliding TTL that the read will renew counts as renewed."""
+    """Converts a stored key to the form that commands see. If this read will renew the key's sliding TTL, the result
+    already shows the renewed TTL.
+    """
     if entry is None:
         return None
     left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
@@ -110,7 +114,8 @@ class BatchView:
         self.namespace = calls[0].namespace
         self.lookahead = Lookahead(calls)
         self.peeked: dict[bytes, KeyEntry | None] = {}
-        """The keys that `SlotView.peek` has read from the shard, and at which no command has looked yet."""
+        """A cache of the keys that `SlotView.peek` has read from the shard. A key leaves it at its first regular read.
+        """
         self.stored: dict[bytes, KeyEntry | None] = {}
         """The keys whose stored state a call has looked at; None stands for an absent key."""
         self.changed: dict[bytes, ViewEntry | None] = {}
@@ -118,12 +123,16 @@ class BatchView:
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
         self.key_set = b""
-        """The expected prefix of the namespace's key set tag, or b"" if no call has listed or counted keys. The tag
-        changes whenever a key is created or removed, and the batch commits only if the prefix still matches.
+        """Makes the commit fail if the keys that a call has listed or counted have changed; b"" if there was no such
+        call.
+
+        It holds the namespace's key set tag, which changes when a key is created or removed. If the calls have only
+        listed keys, it holds just the part of the tag that detects created keys.
         """
         self._whole_key_set = b""
         self.grows = False
-        """Whether the operations that `changes` has returned may add data. If not, a full disk accepts them."""
+        """Whether the batch may add data. If not, it can commit even on a full disk. It is valid only after `changes`.
+        """
 
     def seen(self) -> list[tuple[bytes, bytes]]:
         """Returns `(key, version tag)` for each key that was read from the shard. The calls' replies and changes are
@@ -140,8 +149,8 @@ class BatchView:
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def prepare_changes(self) -> Generator[None, None, None]:
-        """Encodes the changed leaf pages of collections in steps, so that `changes` has little left to do. No call may
-        run afterwards.
+        """Does the slow part of `changes` in advance: it encodes the changed leaf pages of collections, yielding
+        between steps. No leader call may run on this batch afterwards.
         """
         for key, item in self.changed.items():
             if item is not None and item.collection is not None and key in self.written:
@@ -208,14 +217,18 @@ class SlotView:
         self.ttl_ms = 0
         """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
-        """A description of the right that a script's last refused command lacked, or "" if no command was refused."""
+        """Describes the missing right if a command in a script was denied (the last one, if several), and is otherwise
+        "".
+        """
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
-        """Whether a command that `may_add` has changed a collection, even if the collection has not grown."""
+        """Whether a command that may add data (`may_add`) has changed a collection. The batch then counts as adding
+        data, even if the command only overwrote an element.
+        """
         self.wait_hint: list[bytes] = []
-        """The revision and the arguments with which to repeat a blocking read that has found nothing. See
-        `LeaderResult.wait_hint`.
+        """Tells the client's node how to retry a blocking read, such as XREAD, that has found nothing.
+        `LeaderResult.wait_hint` describes the format.
         """
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
@@ -285,7 +298,7 @@ class SlotView:
             self.meter.count_write(len(key), replaced=0)
 
     def _stored_entry(self, key: bytes) -> KeyEntry | None:
-        """Returns the key as the shard stores it, or None if it is absent, and makes it a condition of the commit."""
+        """Returns the key's stored entry, or None if it is absent. The commit will fail if the key changes meanwhile."""
         batch = self._batch
         if key in batch.stored:
             return batch.stored[key]
@@ -313,9 +326,10 @@ class SlotView:
         return _view_entry_of(entry)
 
     def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult | ListKeysResult, int]:
-        """Returns one page of the stored keys of a pinned namespace, and the work that this took, in bytes. It makes
-        the commit fail if a key is created meanwhile. The page ignores uncommitted writes, so only `get` tells whether
-        a listed key still exists.
+        """Lists the next keys of a pinned namespace. Returns them, and the work that this took, in bytes.
+
+        The batch's commit will fail if a key is created meanwhile. The list ignores uncommitted writes, so only `get`
+        tells whether a listed key still exists.
         """
         self._batch.require_key_set(with_count=False)
         page, work_bytes = self._batch.reader.list_keys(operation)
@@ -327,8 +341,9 @@ class SlotView:
         return [*self._batch.changed, *self._changed]
 
     def key_count(self) -> int:
-        """Returns the number of keys of a pinned namespace after the commands so far. As in DBSIZE, that includes
-        expired keys which are not removed yet. The commit then requires that no key has been created or removed.
+        """Returns the number of keys in a pinned namespace, including the effect of the commands so far. As in DBSIZE,
+        expired keys count until they are removed. The batch's commit will fail if another writer creates or removes a
+        key meanwhile.
         """
         batch = self._batch
         count = batch.require_key_set(with_count=True)
@@ -416,7 +431,9 @@ class SlotView:
         return expiry
 
     def _write(self, key: bytes, item: ViewEntry) -> None:
-        """Sets `key` to `item`, or deletes it if that has expired. Raises: `InvalidRequest` for an unstorable key."""
+        """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest` for an unstorable
+        key.
+        """
         check_key(key, self.limits)
         self._count_key(key)
         self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))
@@ -454,8 +471,10 @@ class SlotView:
             self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]
 
     def undoes_creation(self) -> bool:
-        """Returns whether the commands delete a key that an earlier call of the batch has created. The net effect of
-        the batch would then lack both changes, and a WATCH of the absent key would miss them.
+        """Returns whether the commands delete a key that an earlier call of the batch has created.
+
+        Such a call must wait for the next batch. In one commit the two changes would cancel out, and a WATCH of the
+        absent key would miss them.
         """
         earlier = self._batch.changed
         if earlier:

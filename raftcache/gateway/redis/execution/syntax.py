@@ -123,7 +123,7 @@ class _SyntaxPart:
     check: Callable[[bytes, LimitsSection], None] | None = None
 
     def take(self, reader: ArgumentReader) -> object:
-        """Takes this part's arguments from `reader`, and returns its parameter."""
+        """Takes this part's arguments from `reader`, and returns the parsed value for the command's function."""
         read = self.read
         return reader.take() if read is None else read(reader)
 
@@ -157,7 +157,7 @@ def one(parse: Callable[[bytes], T]) -> Syntax[T]:
 
 
 def one_of(meanings: dict[bytes, T]) -> Syntax[T]:
-    """Declares an argument that must be a keyword in `meanings`. The command's function gets the value for it."""
+    """Declares an argument that must be a keyword in `meanings`. The command's function gets `meanings[keyword]`."""
     return one(lambda argument: parse_keyword(argument, meanings))
 
 

@@ -35,7 +35,7 @@ SLICE_NS: Final[int] = 2 * NS_PER_MS
 STUCK_NS: Final[int] = 1_000 * NS_PER_MS
 """How long after its deadline a script's process is killed, however little CPU time it has used."""
 RUNNING_MAX: Final = 4
-"""The most scripts that run at the same time, each for another user. Each may take `redis.script_memory_bytes`."""
+"""The most scripts that run at once. Each belongs to a different user, and may use `redis.script_memory_bytes`."""
 PROCESSES_MAX: Final = 32
 """The most Lua processes of a node. Beyond that, the one that has been idle longest is ended."""
 EXIT_NO_MEMORY: Final = 3
@@ -55,8 +55,8 @@ class ScriptRun:
     deadline_ns: int
     """The monotonic time after which the script is not started or, if it runs, is told to abort."""
     respond: Callable[[list[bytes]], list[bytes] | None]
-    """Returns the response to a request of the running script, such as a `redis.call`. If it returns None, it has done
-    a part of the work, and is called again with the same request. If it raises a `RaftCacheError`, the script ends.
+    """A callback that answers a request of the running script, such as a `redis.call`. It returns None if it has not
+    finished, and is then called again with the same request. If it raises a `RaftCacheError`, the script ends.
     """
     done: Callable[[EncodedReply | RaftCacheError], None]
     """Called once with the script's encoded reply, or with the error that ended it."""
@@ -158,7 +158,9 @@ class LuaInterpreter:
         script.done(outcome)
 
     def _take_process(self, scripts: _UserScripts) -> LuaProcess | None:
-        """Marks the first of `scripts` as not running. Returns its process, or None if it had not begun."""
+        """Detaches the Lua process from the user's current script, which has finished or failed. Returns the process
+        for the caller to reuse or end, or None if the script never started.
+        """
         process, scripts.process, scripts.request = scripts.process, None, None
         if process is not None:
             self._running_count -= 1
@@ -175,7 +177,9 @@ class LuaInterpreter:
         )
 
     def _step(self, scripts: _UserScripts, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
-        """Starts `script` if necessary, and handles up to one message. Returns its outcome, or None while it runs."""
+        """Starts `script` if necessary, and handles at most one message from its Lua process. Returns the script's
+        outcome, or None while it runs.
+        """
         late, process = now_ns >= script.deadline_ns, scripts.process
         if late and process is None:
             return DeadlineExpired("the deadline passed while other scripts ran")

@@ -71,7 +71,7 @@ def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
 
 
 def seccomp_problem() -> str:
-    """Returns why `confine` cannot work on this machine, or "" if it can. It changes nothing."""
+    """Returns why this machine cannot run a seccomp filter, or "" if it can. It installs no filter."""
     system, bits = os.uname(), 8 * struct.calcsize("P")
     if system.sysname != "Linux" or system.machine not in ARCHITECTURES or bits != 64:
         return f"there is no seccomp filter for {bits}-bit {system.sysname} on {system.machine}"

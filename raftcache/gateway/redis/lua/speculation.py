@@ -64,11 +64,15 @@ BACKOFFS_MAX: Final = 1024
 """The most scripts for which a failed speculative run is remembered. Beyond that, all are forgotten."""
 
 _SENDER: Final = -1
-"""The connection number that all speculative runs use in the interpreter's queue, where connections take turns."""
+"""The made-up connection number of all speculative runs. The interpreter serves connections round-robin, so together
+these runs get the share of one connection.
+"""
 
 
 class ScriptGroup:
-    """Consecutive scripts of one slot and user, with the values that their keys have before the first script."""
+    """Consecutive scripts of one slot and user, which are sent to a Lua process together for a speculative run. The
+    group also carries the initial values of their keys.
+    """
 
     def __init__(self, user: int, deadline_ns: int) -> None:
         self.user = user
@@ -91,7 +95,7 @@ class ScriptGroup:
         self.size += len(key) + len(value or b"")
 
     def add_script(self, request: list[bytes], size: int) -> None:
-        """Adds the next script, given as the `request` of a `ScriptRun` that has `size` bytes."""
+        """Adds the next script. `request` is its `ScriptRun.request`, and `size` the bytes of that request."""
         self.sources.append(request[0])
         self._script_parts.append(b"%d" % len(request))
         self._script_parts += request
@@ -134,7 +138,7 @@ class Speculator:
         )
 
     def back_off(self, user: int, source: bytes) -> None:
-        """Gives the user's script `BACKOFF_RUNS` ordinary runs, because a speculative one has failed."""
+        """Turns speculation off for the next `BACKOFF_RUNS` runs of the user's script, because it has just failed."""
         if len(self._backoffs) >= BACKOFFS_MAX:
             self._backoffs.clear()
         self._backoffs[hash(source) + user] = BACKOFF_RUNS
@@ -178,7 +182,9 @@ class Speculator:
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
     ) -> None:
-        """Gives each group in `sent` its transcripts, or none after an error."""
+        """Handles the Lua process's response. Each group's callback gets a `Transcript` for each of its scripts, up to
+        the first that failed. After an error it gets an empty list.
+        """
         self._in_flight.remove(sent[0][0].user)
         if self._waiting:
             self._schedule()
@@ -198,7 +204,9 @@ class Speculator:
 
 
 def _abort(request: list[bytes]) -> list[bytes]:
-    """Aborts the script, because a speculative run must not send requests to the node."""
+    """Answers a request from the Lua process with an empty message, which aborts the script. A speculative run must not
+    send requests to the node.
+    """
     return []
 
 

@@ -60,7 +60,8 @@ class RespParser:
         self._buffer = b""
         self._at = 0
         self._arguments: list[bytes] = []
-        """The arguments of the current command so far. They take `_size` bytes, and `_missing` more are to come."""
+        """The arguments of the current command so far. They take `_size` bytes. `_missing` counts those still to come.
+        """
         self._missing = 0
         self._size = 0
         self._length = _INCOMPLETE
@@ -105,7 +106,9 @@ class RespParser:
         return self._read_arguments()
 
     def _read_arguments(self) -> list[bytes] | None:
-        """Continues to read the current command's arguments, and returns what `next` does."""
+        """Continues to read the current command's arguments. Returns them when they are complete, None if more bytes
+        are needed, or [] to pause a long command.
+        """
         missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
         bytes_max = UNAUTHENTICATED_BYTES_MAX if self.unauthenticated else ARGUMENT_BYTES_MAX
         while self._missing:

@@ -17,8 +17,8 @@ PATTERN_BYTES_MAX: Final = 1024
 PREFIX_BYTES_MAX: Final = 64 << 10
 """The maximum length of a glob pattern before its first special character. It equals the maximum key length."""
 SHORT_NAME_BYTES_MAX: Final = 512
-"""Names up to this length, not counting the pattern's literal prefix, are always matched by a regular expression. For
-longer names, a costly pattern uses `_automaton`.
+"""The longest key or channel name that is always matched by a regular expression, not counting the pattern's literal
+prefix. A longer name is matched by `_automaton` if the pattern's `match_cost` exceeds 1.
 """
 STEP_BYTES: Final = 4096
 """How many bytes of a name `GlobPattern.matches_in_steps` matches in one step, which takes up to a millisecond."""
@@ -121,7 +121,9 @@ def _automaton(glob: bytes) -> tuple[list[int], int, int]:
 
 
 def _shift_and(automaton: tuple[list[int], int, int], name: bytes, active: int) -> int:
-    """Returns the states that `automaton` reaches from `active` by reading `name`. It takes up to 0.3 us per byte."""
+    """Runs the Shift-And `automaton` over `name`, starting from the states in the bit mask `active`. Returns the mask
+    of the states reached. It takes up to 0.3 us per byte.
+    """
     entered, kept, _ = automaton
     for byte in name:
         active = (active << 1) & entered[byte] | active & kept

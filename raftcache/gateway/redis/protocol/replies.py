@@ -57,11 +57,11 @@ class WrongArity(CommandError):
 
 
 def refusal(reply: str) -> RedisRefusal:
-    """Returns an error for a request that a single Redis server would accept. `reply` is the whole text, including the
-    error code.
+    """Returns the error for a request that raftcache refuses although a single Redis server would accept it. `reply` is
+    the whole text, including the error code.
 
-    Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes everything that
-    the script or transaction did in that slot.
+    Programs written for Redis do not expect to fail at that point. So this error, like every `RaftCacheError`, undoes
+    everything that the script or transaction did in that slot.
     """
     return RedisRefusal(reply)
 

@@ -44,14 +44,14 @@ class TopologyReport(Struct, array_like=True):
     """What one node contributes to the Redis Cluster topology."""
 
     address: str
-    """The address of its cluster port, or "" if it has none."""
+    """The address of the node's port for Redis Cluster clients, or "" if it has none."""
     checksum: int | None
-    """A checksum of which master has which slots in its own topology, or None before its first poll."""
+    """A checksum of the assignment of slots to masters as the reporting node sees it, or None before its first poll."""
     led_shards: list[ShardId]
 
 
 POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
-"""Returns the receiver's report. The timeout is half of the time for which ioredis waits for CLUSTER SLOTS."""
+"""Asks a node for its `TopologyReport`. The timeout is half as long as the client ioredis waits for CLUSTER SLOTS."""
 
 # --- Pub/sub ----------------------------------------------------------------------------------------------------------
 
@@ -62,18 +62,20 @@ class SubscriberLeaseRequest(Struct, array_like=True):
     """
 
     grantors: list[NodeId]
-    """The grantors as the sender sees them, in order."""
+    """The nodes that grant leases (those of the catalog's voters) as the sender sees them, in order."""
     renews: bool
 
 
 SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
-"""Renews the lease that lets the sender have pub/sub subscribers, and returns an empty list. If the request's `renews`
-is False, it only returns the nodes that may hold such a lease.
+"""Renews or lists subscriber leases. A node needs such a lease to have pub/sub subscribers.
+
+With `renews`, it renews the sender's lease and returns an empty list. Otherwise it returns the nodes that may hold a
+lease.
 """
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
-"""Delivers messages to the receiver's subscribers, and returns the number of deliveries. Each message is a packed list
-of kind, channel and text, the form in which sessions store the messages of scripts.
+"""Delivers messages to the receiving node's subscribers, and returns the number of deliveries. Each message is a packed
+list of kind, channel and text. Sessions store the messages that scripts publish in the same form.
 """
 
 

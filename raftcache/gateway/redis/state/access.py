@@ -52,14 +52,15 @@ class ClientAccess:
         self.signed_in = False
         """Whether the client's credentials are valid, or none are needed."""
         self.usable = False
-        """Whether the client is signed in, and this node can rely on its copy of the users and roles."""
+        """Whether the client can be served: it is signed in, and this node's users and roles are confirmed as current.
+        """
         self.revoked = False
         """Whether credentials with which the client had signed in have become invalid. Its connection must end."""
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The client's encoded `KeyRights`. They are updated whenever a script or a key-listing command is accepted,
-        and are empty before the first.
+        """The client's encoded `KeyRights`, which go to the leader with a script or a key-listing command. They are
+        updated whenever such a command is accepted, and are empty until then.
         """
         self.script_user: int = 0
         """The id of the client's user at the time when its last script was accepted."""
@@ -73,7 +74,7 @@ class ClientAccess:
         self._key_rights: KeyRights | None = None
         """The cached rights in the database that the client has used last, or None."""
         self._encoded_rights: KeyRights | None = None
-        """The rights that `script_rights` encodes, so that the next script can reuse those bytes."""
+        """The rights that were last encoded into `script_rights`. While they are unchanged, those bytes are reused."""
         self._on_signed_in: OnSignedIn | None = None
         """The callback of the AUTH or HELLO that waits for the check of its password."""
 
@@ -84,8 +85,8 @@ class ClientAccess:
         return self._generation == self._authorizer.generation
 
     def refresh(self) -> bool:
-        """Reloads the client's permissions. Returns False if its password must be checked first; the connection
-        continues after that.
+        """Reloads the client's permissions, and returns True. If the client's password must be checked first, it
+        returns False instead, and the connection resumes when the check is done.
         """
         if self.checking:
             return False
@@ -329,12 +330,12 @@ class ClientAccess:
         return subscribable.contains(name)
 
     def _may_get_events(self, name: bytes, *, is_pattern: bool) -> bool:
-        """Returns whether the keyspace channel `name` can carry events about a key that the user may read. For a
-        pattern, only the literal prefix counts.
+        """Returns whether the user may subscribe to the keyspace channel `name`: it must be able to carry events about
+        a key that the user may read. For a pattern, only the literal prefix counts.
 
-        This prevents a timing attack. An event's subscriptions are looked up by name before rights are checked. An
-        attacker could thus subscribe many times to the guessed name of another user's key, and confirm the guess by
-        measuring how the node slows down.
+        Refusing the subscription itself prevents a timing attack. An event's subscriptions are looked up by name before
+        rights are checked. An attacker could thus subscribe many times to the guessed name of another user's key, and
+        confirm the guess by measuring how the node slows down.
         """
         prefix = literal_prefix(name) if is_pattern else name
         for database, namespace in enumerate(DATABASE_NAMESPACES):
@@ -363,7 +364,9 @@ class ClientAccess:
     # --- The audit log ------------------------------------------------------------------------------------------------
 
     def deny(self, method: str, redis_words: str, forbidden: str) -> PermissionDenied:
-        """Audits the refusal of `method`, and returns the error "`redis_words`: user NAME may not `forbidden`"."""
+        """Audits the refusal of the command `method`, and returns the error for the client. Its text is "{redis_words}:
+        user NAME may not {forbidden}", where `redis_words` is Redis' own error text.
+        """
         error = self._authorizer.deny(self._connection.login, method, forbidden)
         return PermissionDenied(f"{redis_words}: {error.message}")
 

@@ -20,7 +20,7 @@ from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 
 
 class Broadcast(Generic[RequestT, ResponseT]):
-    """Serves `rpc` on this node with `handler`, and calls it on all nodes."""
+    """Sends one kind of RPC to all nodes. It also registers `handler`, which serves that RPC on this node."""
 
     def __init__(self, node: Node, rpc: Rpc[RequestT, ResponseT], handler: Callable[[RequestT], ResponseT]) -> None:
         self._node = node

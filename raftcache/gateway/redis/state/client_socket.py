@@ -33,8 +33,8 @@ class ClientSocket(asyncio.Protocol):
         self.stopping = False
         """Whether the node is stopping, so that no command may block."""
         self.lost = False
-        """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit
-        counts them any more.
+        """Whether the socket is closed and no further command will start. Later replies are dropped, because the memory
+        limits no longer cover this connection.
         """
         self._transport: Any = None
         """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
@@ -67,7 +67,7 @@ class ClientSocket(asyncio.Protocol):
 
 
 class NoSocket(ClientSocket):
-    """Holds the login of a client whose Redis commands arrive by another protocol."""
+    """A stand-in socket for a client whose Redis commands arrive by another protocol. It only holds the login."""
 
     def __init__(self, login: Login) -> None:
         super().__init__(0)

@@ -20,8 +20,8 @@ RELEASED_AT_ONCE_MAX: Final = 4096
 client's rights are checked. Fewer than this can arrive in one iteration, so the backlog shrinks.
 """
 WHOLE_COMMAND_BYTES_MAX: Final = 4096
-"""The largest command whose arguments are kept whole in case the slow log needs them. Those of a larger command are
-shortened when it starts, because no memory limit counts them once the command has a reply.
+"""The size of the largest command whose full arguments are kept for the slow log. For a larger command only a shortened
+copy is kept, because no memory limit counts the arguments while the reply waits to be written.
 """
 
 
@@ -40,7 +40,7 @@ class PendingReply:
         self.silent = False
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
-        """Whether the command is a blocking one, for which pub/sub messages do not wait."""
+        """Whether the command is a blocking one, such as BLPOP. Pub/sub messages may overtake its reply."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
 
@@ -91,7 +91,9 @@ class ClientState:
         """The name of the namespace that stores the selected database."""
         self.consistency = Consistency.LINEARIZABLE
         self.slots_known_at_ns: int = connection.opened_ns
-        """A cluster client is assumed to know all changes of this node's slots up to this monotonic time."""
+        """The monotonic time as of which a cluster client's slot map is assumed to be current. If this node's slots
+        change later, the next command that covers all of them gets CLUSTERDOWN, so that the client reloads its map.
+        """
         self.transaction = MultiState()
         self.blocking: BlockingCommand | None = None
         """The blocking command that is running, or None."""
@@ -124,11 +126,11 @@ class ClientState:
         return not self._pending
 
     def is_busy_since(self, time_ns: int) -> bool:
-        """Returns whether the client still waits for a reply to a command that it sent by the monotonic `time_ns`."""
+        """Returns whether the client has been waiting for a reply since the monotonic time `time_ns` or earlier."""
         return bool(self._pending) and self._pending[0].begun_ns <= time_ns
 
     def is_running_since(self, time_ns: int) -> bool:
-        """Returns whether a command that began by the monotonic `time_ns`, other than a blocking one, is unfinished."""
+        """Returns whether a non-blocking command has been running since the monotonic time `time_ns` or earlier."""
         return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
 
     def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
@@ -138,7 +140,7 @@ class ClientState:
         raise NotImplementedError
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:
-        """Raises `PermissionDenied` if the client may no longer run all these commands, which were admitted earlier."""
+        """Raises `PermissionDenied` if the client has lost the right to run any of these already admitted commands."""
         raise NotImplementedError
 
     def has_reply(self) -> bool:
@@ -146,8 +148,8 @@ class ClientState:
         return bool(self._pending) and self._pending[0].reply is not None
 
     def push(self, data: bytes) -> None:
-        """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
-        commands that have started, except for that of a blocking command.
+        """Sends encoded data that no command asked for, such as a pub/sub message. The data is queued after the replies
+        of all started commands, but does not wait for a blocking command.
         """
         pending = PendingReply(0, 0, [], 0)
         pending.method = ""
@@ -171,7 +173,9 @@ class ClientState:
             self.push(data)
 
     def release_withheld(self) -> None:
-        """Sends or drops the next few withheld messages, according to the client's rights, which must be known."""
+        """Sends the next few Pub/Sub messages that were withheld while the client's rights were unknown. It drops those
+        that the client may not receive. The rights must be known by now.
+        """
         for _ in range(min(len(self.withheld), RELEASED_AT_ONCE_MAX)):
             namespace, name, data = self.withheld.popleft()
             self.charge(-len(data))

@@ -38,7 +38,9 @@ class RedisEnv:
         loop: CallbackLoop,
         on_turn: Callable[[], None],
     ) -> None:
-        """`on_turn` does the server's pending work after `schedule`, and must clear `scheduled`."""
+        """`on_turn` is the callback that `schedule` puts on the event loop. It does the server's pending work, and must
+        reset `scheduled` to False.
+        """
         self.gateway: Gateway = gateway
         self.node = node
         self.node_id: NodeId = node.node

@@ -47,8 +47,8 @@ class MultiState:
         return self.open or bool(self.watched) or self.watch_failure is not None
 
     def refuse_if_open(self) -> None:
-        """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. A command that may send several
-        replies, or none, calls this because EXEC's reply has one element for each command.
+        """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. EXEC needs exactly one reply from
+        each command, so commands that may send several replies, or none, call this.
         """
         if self.open:
             self.refused = True

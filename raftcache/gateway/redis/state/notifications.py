@@ -85,8 +85,8 @@ class KeyspaceNotifier:
         self._position = ""
         """The watch position up to which all changes are queued for delivery, or "" until a watcher is established."""
         self._ahead_of_metadata = False
-        """Whether the watcher has reported a namespace that is not in this node's cluster metadata yet. It is then
-        reopened at `_position`.
+        """Whether the watcher has reported a change in a namespace that this node's cluster metadata lacks so far. The
+        watcher is then reopened at `_position`, so that it reports the change again.
         """
         self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
         """The deadlines and callbacks of the subscriptions that wait for the watcher to be established."""
@@ -148,13 +148,15 @@ class KeyspaceNotifier:
         return not self._ahead_of_metadata and self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
-        """Confirms the subscriptions that have waited for the watcher."""
+        """Called once the watcher has started, at `position`. Confirms the subscriptions that were waiting for it."""
         self._position = position
         while self._waiting:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Queues the events that `event_flags` selects for the changes to keys of Redis databases."""
+        """Queues keyspace events for the changes that the watcher reports. It skips keys outside Redis databases, and
+        events that `event_flags` does not enable.
+        """
         flags = self.event_flags
         try:
             unheard_of = self._databases.catalog.cached().next_number
@@ -202,7 +204,9 @@ class KeyspaceNotifier:
             self._position = position or self._position
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Lets the watcher be reopened at `position`, or disconnects the subscribers if `error` is permanent."""
+        """Handles the end of the watcher, which is later reopened at `position`. If `error` is not retryable, it
+        disconnects the subscribers.
+        """
         self.progressed(position)
         self._watcher, self._ahead_of_metadata = None, False
         if error is not None and not error.retryable:

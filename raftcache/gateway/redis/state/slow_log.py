@@ -27,7 +27,7 @@ NEVER_NS: Final = 1 << 61
 _WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
 """The commands whose arguments are never kept, because they may hold a password."""
 _UNKNOWN: Final = "redis.unknown"
-"""The method of a command that was not recognised. It is never logged, because any argument may be a password."""
+"""The `method` name for unrecognised commands. They are never logged, because any argument may be a password."""
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class SlowCommand:
 
 
 class SlowLog:
-    """The latest slow commands of one node's Redis clients, and the two settings that select them."""
+    """The latest slow commands of one node's Redis clients, with the settings for the threshold and the log's length."""
 
     def __init__(self, node: Node, threshold_us: int) -> None:
         self.entries: deque[SlowCommand] = deque()
@@ -66,7 +66,9 @@ class SlowLog:
         self._set(LENGTH, 128)
 
     def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
-        """Logs a command unless it is unknown. `arguments` must be shortened already. `name` is the client's name."""
+        """Logs a slow command, unless the server knows no such command. `arguments` must be shortened already. `name`
+        is the client's name.
+        """
         if method == _UNKNOWN:
             return
         if method in _WITH_SECRETS:
@@ -102,7 +104,7 @@ class SlowLog:
 
 
 def shortened(arguments: list[bytes]) -> list[bytes]:
-    """Returns the first arguments of a command and the first bytes of each, with Redis' notes on what is left out."""
+    """Returns a command's arguments, truncated in number and length, with markers such as `... (5 more bytes)`."""
     count = len(arguments)
     shown = []
     for each in arguments[: count if count <= ARGUMENTS_SHOWN_MAX else ARGUMENTS_SHOWN_MAX - 1]:

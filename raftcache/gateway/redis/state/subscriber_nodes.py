@@ -53,7 +53,7 @@ class _NodesRequest:
         self.done = done
         self.begun_ns = begun_ns
         self.is_query = is_query
-        """Whether the message has no effect, so that it may be repeated."""
+        """Whether the message is read-only, so that it is safe to send again."""
         self.responses: dict[NodeId, object] = {}
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
@@ -79,11 +79,14 @@ class SubscriberNodes:
         self._grants: dict[NodeId, int] = {}
         """The time at which each lease that this node has granted ends."""
         self._granted_among: list[NodeId] = []
-        """The list of grantors when this node last answered a request about leases."""
+        """The grantors as of the last lease request that this node answered. When they change, `_grants` may be
+        incomplete, so this node assumes that every node has just got a lease.
+        """
         self._requests: dict[_NodesRequest, None] = {}
         self._silent: set[NodeId] = set()
-        """The nodes that failed to answer a message, turned out to have no lease, and have not responded since. Rather
-        than wait for them, `send_once` asks the grantors about them at once.
+        """The unresponsive nodes that had no lease when the grantors were last asked. While there are any, `send_once`
+        asks the grantors again at once, so that it need not wait for these nodes. A response removes a node from the
+        set.
         """
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
@@ -101,8 +104,8 @@ class SubscriberNodes:
         self.start_timer()
 
     def check_lease(self) -> None:
-        """Disconnects this node's subscribers if its lease has ended. A node that is the only grantor keeps them,
-        because no other node can count subscribers without reaching it.
+        """Disconnects this node's subscribers if its lease has ended. If this node is the only grantor, it keeps them:
+        other nodes must ask it for the lease holders, and so cannot overlook its subscribers.
         """
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
         if has_ended and self._has_subscribers() and self._grantors() != [self._env.node_id]:
@@ -125,7 +128,7 @@ class SubscriberNodes:
     # --- Grantors -----------------------------------------------------------------------------------------------------
 
     def _grantors(self) -> list[NodeId]:
-        """Returns the grantors in order, or none if this node belongs to no cluster."""
+        """Returns the sorted node ids of the catalog's voters, or [] if this node belongs to no cluster."""
         try:
             catalog = self._env.node.require_engine().metadata.shards.get(CATALOG_SHARD)
         except Unavailable:
@@ -151,7 +154,7 @@ class SubscriberNodes:
     def _on_lease_request(
         self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
     ) -> None:
-        """Renews the lease of `from_node`, or responds with the nodes that may have one, as `request` asks."""
+        """Renews the lease of `from_node` if `request.renews`. Otherwise it responds with the possible lease holders."""
         if request.grantors != self._grantors():
             raise Unavailable("the nodes disagree about the voters of the catalog")
         now_ns = self._clock.monotonic_ns()
@@ -169,8 +172,9 @@ class SubscriberNodes:
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
     def query(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Sends a `message` that has no effect. `done` gets the responses of all nodes with subscribers, or
-        `Unavailable`. Raises: `Unavailable` if this node belongs to no cluster.
+        """Sends the read-only `message` to all nodes with subscribers. `done` gets their responses, or `Unavailable`.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
         self._env.node.require_engine()
         request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True)
@@ -179,8 +183,10 @@ class SubscriberNodes:
         self.start_timer()
 
     def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Sends `message` to every node, at most once and in order. `done` gets the responses of all nodes with
-        subscribers that it has reached, or `OutcomeUnknown`. Raises: `Unavailable` if this node belongs to no cluster.
+        """Sends `message` to every node, at most once and in order. `done` gets the responses, or `OutcomeUnknown` on a
+        timeout. It waits for each node that may have subscribers, unless the message has definitely not arrived there.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
         request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False)
         request.missing = {*self._env.node.require_engine().metadata.nodes, self._env.node_id}
@@ -211,8 +217,8 @@ class SubscriberNodes:
         self._maybe_finish(request)
 
     def _on_holders(self, requests: list[_NodesRequest], holders: set[NodeId]) -> None:
-        """Makes `requests` wait only for the lease `holders` that the grantors have reported. The requests must have
-        begun before the grantors were asked.
+        """Makes `requests` wait only for `holders`, the nodes that have a lease according to the grantors. The requests
+        must have begun before the grantors were asked.
         """
         holders.add(self._env.node_id)
         for request in [each for each in requests if each in self._requests]:
@@ -232,7 +238,7 @@ class SubscriberNodes:
             request.done(list(request.responses.values()))
 
     def _fail(self, request: _NodesRequest) -> None:
-        """Ends a request whose time is up with an error."""
+        """Fails a request that has timed out."""
         del self._requests[request]
         reason = _NO_MAJORITY
         if request.missing:
@@ -248,7 +254,9 @@ class SubscriberNodes:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Maintains the lease, fails overdue subscriptions and requests, and asks the grantors about late nodes."""
+        """Renews the lease, and fails overdue subscriptions and requests. If nodes are slow to respond, it asks the
+        grantors whether they hold a lease, because only then must a request wait for them.
+        """
         self._ticking = False
         self.start_timer()
         self.check_lease()

@@ -85,8 +85,8 @@ class PubSub:
         return any(self._subscribers.values())
 
     def _disconnect_all(self) -> None:
-        """Disconnects all subscribers after this node was paused or cut off from the catalog. Other nodes may no longer
-        know that this node has subscribers.
+        """Disconnects all subscribers after this node was paused or cut off from the catalog. They could miss messages,
+        because other nodes may no longer know that this node has subscribers.
         """
         reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
@@ -286,8 +286,8 @@ class PubSub:
     ) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
 
-        `subject` is what a subscriber must be allowed to read: the namespace and key of a keyspace event, or "" and the
-        channel. Only patterns that begin with `KEYSPACE_PREFIX` get keyspace events.
+        A subscriber needs the right to read `subject`. That is `(namespace, key)` for a keyspace event, and `("",
+        channel)` for any other message. A pattern matches keyspace events only if it begins with `KEYSPACE_PREFIX`.
         """
         pattern_prefix = KEYSPACE_PREFIX if subject[0] else b""
         yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], subject, receivers)

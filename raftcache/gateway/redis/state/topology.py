@@ -45,19 +45,19 @@ its current cursor and the previous one.
 
 @dataclass(slots=True)
 class ScanPosition:
-    """What the SCAN cursor of a cluster client stands for."""
+    """The progress of one cluster client's SCAN, which the node looks up by the client's cursor."""
 
     position: int
-    """The cursor that a standalone client would have."""
+    """How far the scan has come, encoded like the SCAN cursor of a standalone client."""
     slots: int
     """The slots of which this node was the master when the scan began, as a bit mask."""
     previous: int
-    """The cursor before this one. It is kept until this one is used, so that a call can be repeated."""
+    """The scan's previous cursor. It stays valid until this one is used, so that the client can retry its last SCAN."""
 
 
 class ScanCursors:
-    """Remembers the slots with which each SCAN of a cluster client began, so that the scan covers them even if they
-    move.
+    """The table of the SCAN cursors of cluster clients. For each scan it remembers which slots this node had at the
+    start, so that the scan covers them even if they move.
 
     The slots do not fit into the cursor: clients allow it 53 bits, and the scan's position takes all of them. So the
     cursor is only a key into this table, as in Kvrocks.
@@ -68,7 +68,7 @@ class ScanCursors:
         """The positions by user id and cursor."""
         self._by_user: FairQueue[tuple[int, int]] = FairQueue()
         self._last = now_ms * 1000
-        """The newest cursor. It starts from the time, so that no cursor from before a restart is mistaken for a new one."""
+        """The newest cursor. The counter starts at the current time, so that a restarted node reuses no old cursor."""
 
     def add(self, user: int, position: ScanPosition) -> int:
         """Returns a new cursor for `position`. If the table is full, it drops the oldest cursor of the user with the
@@ -82,7 +82,9 @@ class ScanCursors:
         return self._last
 
     def use(self, user: int, cursor: int) -> ScanPosition | None:
-        """Returns what the user's `cursor` stands for, or None if it is unknown."""
+        """Returns the position of the user's `cursor`, or None if it is unknown. The scan's previous cursor is
+        forgotten.
+        """
         found = self._positions.get((user, cursor))
         if found is not None:
             self._forget((user, found.previous))
@@ -95,7 +97,9 @@ class ScanCursors:
 
 
 class TopologyNode:
-    """A node with a cluster port as CLUSTER NODES lists it: a master with slots, or a replica of one master."""
+    """A node as CLUSTER NODES lists it: a master with slots, or a replica of one master. Only nodes with a cluster port
+    are listed.
+    """
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
@@ -134,8 +138,7 @@ class RedisTopology:
         self.own_slots = 0
         """The slots for which this node is listed as the master, as a bit mask."""
         self.settled_ns = 0
-        """The monotonic time by which all nodes report the current `own_slots` to clients, or 0 if these slots never
-        changed.
+        """The monotonic time by which every node will know of the last change to `own_slots`, or 0 if there was none.
         """
         self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
         self.replica_shards: set[ShardId] = set()
@@ -146,10 +149,11 @@ class RedisTopology:
         self._checksum: int | None = None
         """A checksum of which master has which slots, or None before the first poll."""
         self._is_agreed = False
-        """Whether all other members had the same checksum in the last poll."""
+        """Whether all other nodes reported the same map of slots to masters (`_checksum`) as this one in the last poll.
+        """
         self._minority_since_ns: int | None = None
-        """When the polls became partial, or None if the last poll was not. A poll is partial if no majority of the
-        nodes responds, and some shard has no leader among those that do.
+        """Since when every poll has been partial, or None if the last one was not. In a partial poll, at most half of
+        the nodes respond, and they do not include the leader of every shard.
         """
         self._built_from: tuple[dict[NodeId, TopologyReport], RoutingTable | None] = {}, None
         """The responses and the routing table from which the topology was last built."""

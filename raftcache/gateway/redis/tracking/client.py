@@ -24,12 +24,14 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind
 INVALIDATION_CHANNEL: Final = b"__redis__:invalidate"
 """The channel on which a RESP2 subscriber gets the invalidations that are redirected to it."""
 QUEUED_KEY_BYTES: Final = 128
-"""The memory of a key that waits to be invalidated, without the key itself."""
+"""The memory overhead in bytes of each key that is queued for invalidation, on top of the key's length."""
 MESSAGE_BYTES_MAX: Final = 512 << 10
-"""The most memory of the keys of one message. It allows about 4,000 short keys, which take a few milliseconds to send."""
+"""The memory limit for the keys of one invalidation message. Beyond it, all keys are invalidated instead. It allows
+about 4,000 short keys, which take a few milliseconds to send.
+"""
 OWN_VALUES_MAX: Final = 128
-"""The most SET values that are remembered for a client with the option NOLOOP, in order to recognise its own writes. A
-connection has at most as many commands in flight.
+"""The most SETs that are remembered to recognise a NOLOOP client's own writes. That suffices, because a connection
+never has more commands in flight.
 """
 
 
@@ -59,7 +61,7 @@ class TrackingClient:
     """The state of CLIENT TRACKING for one Redis client. It collects the client's invalidations and sends them."""
 
     def __init__(self, client: ClientState, connected: dict[int, ClientState], options: TrackingOptions) -> None:
-        """`connected` has the node's clients by id, among which the option REDIRECT names the receiver."""
+        """`connected` holds all Redis clients of the node by id. The target of REDIRECT is looked up in it."""
         self.client = client
         self.options = options
         self.reader = 0
@@ -74,14 +76,14 @@ class TrackingClient:
         self._after_client_command = False
         self._collecting: _Invalidation | None = None
         self._sealed: _Invalidation | None = None
-        """The next invalidation message to send, to which no more keys are added. If it is redirected to another
-        client, it waits until this client's commands that began by `_sealed_ns` have their replies.
+        """The next invalidation message to send. It takes no more keys. With REDIRECT, it waits until this client has
+        the replies to all commands that it began by the time `_sealed_ns`.
         """
         self._sealed_ns = 0
         self._retry_scheduled = False
         self._own_values: dict[int, int] = {}
-        """Maps the hash of a key to the hash of the value that this client has set, until that change is reported. With
-        the option NOLOOP, the client is not told of these changes.
+        """The client's own writes, as hash of key to hash of value, so that NOLOOP can suppress their invalidations.
+        Each is kept until its change is reported.
         """
 
     def on_command(self, name: bytes) -> None:
@@ -105,7 +107,7 @@ class TrackingClient:
             del self._own_values[next(iter(self._own_values))]
 
     def forget_own_value(self, key: DatabaseKey) -> None:
-        """Notes that the client's copy of `key` may no longer be the value that it has set."""
+        """Forgets which value this client wrote to `key`, so that NOLOOP does not suppress the key's next invalidation."""
         self._own_values.pop(hash(key), None)
 
     def forget_own_values(self) -> None:
@@ -113,8 +115,9 @@ class TrackingClient:
         self._own_values.clear()
 
     def is_own_change(self, key: DatabaseKey, change: Change) -> bool:
-        """Returns whether `change` stores the value to which the client has just set `key`, and forgets that value.
-        Changes do not name their writer, so the value is all that identifies one.
+        """Returns whether `change` is this client's own SET of `key`, and forgets that SET.
+
+        A change does not name its writer, so it counts as the client's own if it stores the same value.
         """
         expected = self._own_values.pop(hash(key), None)
         entry = change.after() if expected is not None and change.kind is ChangeKind.PUT else None
@@ -158,7 +161,11 @@ class TrackingClient:
         self.reader, self.is_confirmed, self._collecting, self._sealed = 0, False, None, None
 
     def send_invalidations(self, now_ns: int) -> None:
-        """Sends the queued invalidations that need not wait. The connection calls it before it writes its replies."""
+        """Sends the queued invalidations. The connection calls it before it writes its replies.
+
+        An invalidation stays queued while the client's or the receiver's rights are not current. A redirected one also
+        waits until this client's earlier commands have their replies.
+        """
         client = self.client
         if not client.access.is_current():
             return
@@ -195,7 +202,7 @@ class TrackingClient:
             _push(receiver, [b"message", INVALIDATION_CHANNEL, keys])
 
     def _current_identity(self) -> object:
-        """Returns a value that changes whenever the client's rights to read keys do."""
+        """Returns the client's user and rights, and whether they are usable. Any change invalidates its whole cache."""
         access = self.client.access
         return access.usable, access.permissions.user_id, access.permissions.rights
 
@@ -220,8 +227,8 @@ def may_redirect(client: ClientState, *, receiver: ClientState) -> bool:
 
 
 def _push(receiver: ClientState, parts: list[object]) -> None:
-    """Pushes a message to `receiver`, or disconnects it if too many bytes are still unsent. A disconnected client drops
-    its copies.
+    """Pushes a message to `receiver`, or disconnects it if too many bytes are still unsent. That is safe, because a
+    client clears its cache when it is disconnected.
     """
     connection = receiver.connection
     if connection.buffered_bytes() > BACKLOG_BYTES_MAX:

@@ -30,9 +30,8 @@ START_NS_MAX: Final = 500 * NS_PER_MS
 a longer wait means that a shard has no leader. That shard must not delay the reads of other shards.
 """
 PROBE_INTERVAL_NS: Final = NS_PER_SECOND
-"""How often the node asks a shard whether a tracked database was flushed. While the node cannot watch the database, it
-instead reports at this interval that changes may be missed. The value is the default election timeout, after which a
-silent watch also ends.
+"""The interval at which a live feed checks whether its database was flushed. During a gap, the feed instead reports the
+gap again at this interval. It equals the default election timeout, after which a watch that hears nothing also ends.
 """
 
 
@@ -97,7 +96,9 @@ class DatabaseFeed:
         self._env.gateway.node.submit([probe], CallbackSink(partial(self._on_probed, number)))
 
     def _on_probed(self, number: int, reply: Reply) -> None:
-        """Ends the watcher and refreshes the cluster metadata if the shard no longer has the namespace `number`."""
+        """Handles a shard's reply to the check for a flush. If the namespace `number` is gone, it ends the watcher and
+        refreshes the cluster metadata.
+        """
         if number == self._number and isinstance(failure_of(reply), NamespaceNotFound):
             self.close()
             self._databases.refresh(self._namespace, None)
@@ -116,7 +117,7 @@ class DatabaseFeed:
         return not self._busy
 
     def created(self, position: str) -> None:
-        """Reports the end of the gap."""
+        """Marks the feed as live now that its watcher has started, and reports the end of the gap."""
         self.is_live, self._starting_until_ns = True, 0
         self._report_gap([])
 
@@ -137,7 +138,7 @@ class DatabaseFeed:
         """Does nothing, because the watcher is never resumed from a position."""
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Reports the beginning of a gap, if the feed was live."""
+        """Handles the end of the feed's watcher. If the feed was live, it reports that a gap begins."""
         was_live, self.is_live, self._watcher = self.is_live, False, None
         if was_live:
             self._report_gap(list(self.readers))

@@ -60,13 +60,14 @@ class TrackingTable:
         self._users: dict[UserId, _UserKeys] = {}
         """The tracked keys of each user, with the clients that have read them. Invariant: each user has a key."""
         self._largest_user: UserId = NO_USER
-        """The user who held the most memory at the last search. The next `_evictions_left` evictions reuse this result.
+        """The user whose keys are being evicted, because it held the most memory when the users were last compared.
+        They are compared again after `_evictions_left` evictions.
         """
         self._evictions_left = 0
         self._expiring: dict[int, dict[DatabaseKey, None]] = {}
         """The keys with a TTL, by `_TrackedKey.expiry_period`. Invariant: no period is empty."""
         self._next_period = 0
-        """The earliest expiry time, in units of `EXPIRY_PERIOD_NS`, whose keys `expired` has not yielded yet."""
+        """The expiry time at which `expired` continues, in units of `EXPIRY_PERIOD_NS`."""
 
     def __len__(self) -> int:
         return len(self._keys)

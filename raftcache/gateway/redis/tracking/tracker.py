@@ -37,9 +37,10 @@ START_POLL_SECONDS: Final = 0.005
 round trip.
 """
 EARLY_INVALIDATIONS_MAX: Final = 1024
-"""The most early invalidations in one event-loop iteration, which take about 2 ms. An invalidation is early if a write
-through this node queues it for another client without waiting for the database's change feed. Beyond the limit, the
-feed delivers them.
+"""The most early invalidations in one event-loop iteration (about 2 ms of work).
+
+After a write through this node, the key's other readers are told *early*: without waiting for the database's change
+feed. Beyond this limit, they are told when the feed reports the write.
 """
 
 
@@ -56,7 +57,7 @@ class Tracker:
         self._services = services
         self._commands = commands
         self._readers: dict[int, TrackingClient] = {}
-        """The tracking clients by their numbers in `table`."""
+        """Maps each reader number, which identifies a client in `table`, to that client."""
         self._reader_numbers = count(1)
         self._broadcasts: dict[TrackingClient, None] = {}
         """The clients with the option BCAST. They are told of the changes in all databases, as in Redis."""
@@ -65,7 +66,9 @@ class Tracker:
         self._checking = False
         """Whether the timer for `_check` is running."""
         self._early_invalidations = 0
-        """The invalidations that count against `EARLY_INVALIDATIONS_MAX` in this event-loop iteration."""
+        """The number of invalidations sent in this event-loop iteration without waiting for a feed to report the write.
+        It is at most `EARLY_INVALIDATIONS_MAX`.
+        """
 
     def prefix_count(self) -> int:
         """Returns the total number of prefixes that the clients with the option BCAST have registered."""
@@ -74,7 +77,9 @@ class Tracker:
     # --- Switching on and off -----------------------------------------------------------------------------------------
 
     def enable(self, client: ClientState, options: TrackingOptions) -> TrackingClient:
-        """Switches tracking on for `client` or changes its options, and returns its state. `confirm` must follow."""
+        """Switches tracking on for `client` or changes its options, and returns its state. The caller must then call
+        `confirm` to get the command's reply.
+        """
         tracking = self.clients.get(client)
         if tracking is None:
             tracking = self.clients[client] = TrackingClient(client, self._services.connected, options)
@@ -104,7 +109,7 @@ class Tracker:
         tracking.end()
 
     def _renumber(self, tracking: TrackingClient) -> None:
-        """Forgets which keys a Redis client has read, by replacing the number under which its reads are recorded."""
+        """Forgets which keys a Redis client has read, by giving it a new reader number. `table` knows only the old one."""
         self._readers.pop(tracking.reader, None)
         tracking.reader = next(self._reader_numbers)
         self._readers[tracking.reader] = tracking
@@ -124,8 +129,9 @@ class Tracker:
     def before_send(
         self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
     ) -> None:
-        """Enters the keys of a tracked read into `table` before it is sent. It may be one part of a command such as
-        MGET, which has `key_count` keys in all.
+        """Records the client as a reader of a tracked read's keys, before the read is sent to its shard.
+
+        A command such as MGET may be sent in parts. `key_count` is the number of keys in the whole command.
         """
         namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is RequiredRight.EVAL
         if not tracking.reader:
@@ -162,8 +168,8 @@ class Tracker:
         return None
 
     def on_blocking_read(self, tracking: TrackingClient, keys: list[bytes]) -> None:
-        """Invalidates the keys of a blocking read once it has its reply. Such keys cannot be tracked, because an
-        invalidation could overtake the reply.
+        """Tells the client not to cache the keys of a blocking read that has just got its reply, by invalidating them.
+        Such keys cannot be tracked, because an invalidation could overtake the reply.
         """
         for name in keys if tracking.tracks_reads() else []:
             tracking.invalidate((tracking.client.namespace, name))
@@ -227,7 +233,9 @@ class Tracker:
         return None
 
     def _broadcast(self, namespace: str, changes: list[Change]) -> Steps:
-        """Invalidates `changes` for the BCAST clients. Keys are matched once per set of prefixes and rights."""
+        """Sends the BCAST clients invalidations for the changed keys that match their prefixes. The keys are filtered
+        only once for clients with equal prefixes and rights.
+        """
         matches: dict[tuple[tuple[bytes, ...], PrefixSet], list[Change]] = {}
         for tracking in [each for each in self._broadcasts if each.readable_in(namespace).ranges]:
             if tracking.has_null_queued():
@@ -302,7 +310,9 @@ class Tracker:
             self._env.loop.call_later(CHECK_SECONDS, lambda: self._env.pacer.run(self._check(), self._schedule_check))
 
     def _check(self) -> Steps:
-        """Maintains the feeds, invalidates expired keys, and empties the table if no client tracks."""
+        """Does the periodic upkeep: maintains the change feeds and invalidates expired keys. If no client has tracking
+        on, it also empties `table`.
+        """
         self.maintain_feeds()
         for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
             yield from self._invalidate(key, None)

@@ -9,7 +9,7 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 ELEMENTS_PER_STEP: Final = 8
-"""How many elements a long command handles between two pauses. Each may read a page."""
+"""How many elements a long Redis command handles before it yields. Each element may cost a page read."""
 
 
 def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:

@@ -41,9 +41,10 @@ from raftcache.statemachine.model.results import ValueType
 
 _REBUILD_RATIO_MIN: Final = 200
 _REBUILD_BYTES_MAX: Final = 1 << 20
-"""The most bytes of elements that LTRIM copies to a new list instead of trimming in place. It copies only if the list
-is `_REBUILD_RATIO_MIN` times as long as the part that it keeps. Dropping a whole list takes constant time, while each
-page that is removed from a list takes 8 bytes of the log.
+"""The most bytes of elements that LTRIM copies to a new list instead of trimming in place.
+
+Copying lets it drop the whole old list in constant time, while trimming logs 8 bytes for each removed page. It copies
+only if the list is `_REBUILD_RATIO_MIN` times as long as the part that it keeps.
 """
 
 

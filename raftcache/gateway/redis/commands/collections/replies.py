@@ -16,13 +16,13 @@ SET: Final = b"~"
 
 
 class ReplyBuilder:
-    """Collects the elements of the array, map or set that a Redis command returns, and encodes each at once.
+    """Builds the array, map or set that a Redis command returns, and encodes each element as it is added.
 
-    Its memory counts against the limits of the commands on `view`: its methods raise `BatchTooLarge` or `Overloaded`.
+    The reply's memory is charged to `view.meter`. Over the limit, the methods raise `BatchTooLarge` or `Overloaded`.
     """
 
     def __init__(self, view: SlotView, kind: bytes = ARRAY) -> None:
-        """Starts an empty reply. `kind` is `ARRAY`, `MAP` or `SET`. A map takes its keys and values in turn."""
+        """Starts an empty reply. `kind` is `ARRAY`, `MAP` or `SET`. A map's elements alternate: key, value, key, ..."""
         self.count = 0
         """The number of elements that were added."""
         self._view = view

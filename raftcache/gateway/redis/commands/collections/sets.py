@@ -215,7 +215,9 @@ def _smove(view: SlotView, key: bytes, destination: bytes, member: bytes) -> obj
 
 
 def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, list[FieldMap]]:
-    """Returns the sets under `keys` in order, without repeats. The first key may repeat once, as `SDIFF a a` needs."""
+    """Returns the sets stored at `keys`, in order, and skips duplicate keys. One duplicate of the first key is kept,
+    because `SDIFF a a` differs from `SDIFF a`.
+    """
     sets = [_set_to_read(view, keys[0])]
     seen: set[bytes] = set()
     for key in keys[1:]:

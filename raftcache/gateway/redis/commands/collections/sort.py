@@ -67,7 +67,7 @@ class _SortOptions:
     gets: list[bytes] = field(default_factory=list)
     store: bytes | None = None
     has_pattern: bool = False
-    """Whether any BY or GET names other keys."""
+    """Whether a BY or GET pattern contains `*`, so that the command reads other keys."""
 
 
 def _operands_of(reader: ArgumentReader, wanted: tuple[bytes, ...]) -> Iterator[bytes]:
@@ -111,7 +111,7 @@ def _sort_keys(key: bytes, reader: ArgumentReader, may_store: bool) -> list[byte
 
 
 def _has_pattern(key: bytes, reader: ArgumentReader, may_store: bool) -> bool:
-    """Returns whether a SORT command reads keys that its arguments do not name."""
+    """Returns whether a SORT has a BY or GET pattern with `*`, and so reads keys that its arguments do not name."""
     return any(b"*" in pattern for pattern in _operands_of(reader, (b"BY", b"GET")))
 
 

@@ -41,8 +41,8 @@ ORDERED_MEMBERS_MAX: Final = 128
 """
 
 ORDERED_BYTES_MAX: Final = 128 << 10
-"""The most quota bytes of a sorted set that ZSCAN returns whole and in order. `ORDERED_MEMBERS_MAX` members of 64 bytes
-always fit.
+"""ZSCAN returns a sorted set whole and in order only up to this size, as quotas count it. `ORDERED_MEMBERS_MAX` members
+of 64 bytes always fit.
 """
 
 ValueFormat = Callable[[bytes], Any]
@@ -147,7 +147,10 @@ def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, boo
 
 
 def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bool]:
-    """Returns whether `pattern` matches `name`. Raises: `InvalidRequest` if finding that out could take too long."""
+    """Returns whether `pattern` matches `name`, and yields between steps because the match may be slow.
+
+    Raises: `InvalidRequest` if the work would exceed `MATCHED_BYTES_MAX`.
+    """
     if len(name) * pattern.match_cost > MATCHED_BYTES_MAX:
         raise refusal(f"ERR the pattern is too long to be matched against an element of {len(name)} bytes")
     return (yield from pattern.matches_in_steps(name))

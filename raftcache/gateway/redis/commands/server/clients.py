@@ -73,7 +73,7 @@ def check_printable(name: bytes, what: str) -> bytes:
 
 
 def _no_evict(client: RedisClient, on: bool) -> object:
-    """Runs CLIENT NO-EVICT, which is accepted but has no effect, because no client may exhaust a node's memory."""
+    """Accepts CLIENT NO-EVICT and ignores it. A client exempt from being disconnected could exhaust the node's memory."""
     return "OK"
 
 

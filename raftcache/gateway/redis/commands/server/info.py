@@ -81,7 +81,7 @@ class InfoCommand:
         self._run_id = secrets.token_hex(20)
         self._removals = _RemovalTotals()
         """The totals of expired and evicted keys that INFO reports on the standalone port. The cluster port keeps no
-        totals, because it counts only this node's own shards, which change.
+        totals: it counts only this node's own shards, and shards move between nodes.
         """
         self._peak_bytes: dict[str, int] = {}
         """The highest `used_memory` that INFO has reported on each kind of port: `standalone` or `cluster`."""

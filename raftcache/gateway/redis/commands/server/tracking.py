@@ -12,7 +12,7 @@ from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirec
 PREFIXES_MAX: Final = 128
 """The most key prefixes that one client may track. Each changed key is compared with all of them, in about 1 us."""
 PREFIXES_BYTES_MAX: Final = 16 << 10
-"""The most bytes of all prefixes of one client. It is small because no other limit counts their memory."""
+"""The most bytes of key prefixes that one client may track. It is small because no other limit counts their memory."""
 
 _SWITCH_MODE: Final = (
     "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it with a different mode."
@@ -109,7 +109,9 @@ def _overlapping(prefixes: tuple[bytes, ...]) -> set[bytes]:
 
 
 def _caching(client: RedisClient, answer: bytes) -> object:
-    """Runs CLIENT CACHING, which makes the next command or transaction an exception to OPTIN or OPTOUT."""
+    """Runs CLIENT CACHING. YES (in OPTIN mode) tracks the reads of the next command or transaction, and NO (in OPTOUT
+    mode) leaves them untracked.
+    """
     tracking = client.tracking
     if tracking is None:
         raise CommandError(

@@ -31,8 +31,8 @@ HELD_MEMBER_BYTES: Final = 200
 """The memory that a member of a result takes besides its own bytes: its objects, and its dict and list entries."""
 
 READ_COST_BYTES: Final = 384
-"""The cost of reading one member during a scan of an input set, in the bytes that `CostMeter.count_scan` counts. With
-the cost of the pages added, a command can read about 1.5 million members.
+"""The bytes charged to `CostMeter.count_scan` for each member that a scan of an input set reads. Pages are charged too.
+Together, the charges limit a command to about 1.5 million members.
 """
 LOOKUP_COST_BYTES: Final = 6144
 """The cost of looking up one member in a set, in the bytes that `CostMeter.count_scan` counts. A lookup may decode a
@@ -166,7 +166,7 @@ class _SortedSetCombination:
         return found
 
     def release(self) -> None:
-        """Stops counting the memory of the result."""
+        """Takes the result's bytes off the view's memory meter, once the result is no longer needed."""
         self._view.meter.release_read(self._held_bytes)
         self._held_bytes = 0
 
@@ -182,8 +182,8 @@ class _SortedSetCombination:
         self._view.meter.count_read(size)
 
     def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
-        """Intersects `scores`, which are members of the first input, with the other inputs, or subtracts those inputs.
-        Returns the remaining members.
+        """Filters `scores`, which are members of the first input. An intersection keeps those that are in all other
+        inputs, and a difference those that are in none. Returns the kept members with their scores.
         """
         subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:

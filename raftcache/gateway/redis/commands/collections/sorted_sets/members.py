@@ -49,7 +49,7 @@ def sorted_set_to_write(view: SlotView, key: bytes) -> SortedSet:
 
 
 def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
-    """Runs ZADD. The most common form, with one member and no option, needs no generator."""
+    """Runs ZADD. With one member and no option it returns the reply directly, and otherwise the `Steps` to run."""
     options = _read_add_options(reader)
     if options or reader.left() > 2:
         return _add(view, key, reader.rest(), options)
@@ -116,8 +116,8 @@ def _read_add_options(reader: ArgumentReader) -> set[bytes]:
 
 
 def _allowed_score(old: float | None, given: float, options: set[bytes]) -> float | None:
-    """Returns the score that ZADD with `options` and the score `given` sets for a member, or None if it must leave the
-    member alone. `old` is the member's score, or None if it is absent. Raises: `CommandError` if a sum is NaN.
+    """Returns a member's new score under ZADD, or None if `options` forbid the change. `given` is the score in the
+    command. `old` is the current score, or None for an absent member. Raises: `CommandError` if a sum is NaN.
     """
     if old is None:
         return None if b"XX" in options else given

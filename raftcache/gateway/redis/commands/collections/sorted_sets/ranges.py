@@ -94,8 +94,8 @@ class _RangeQuery:
     """The most members to return. A negative number means all."""
 
     def parse(self, start: bytes, stop: bytes, options: ArgumentReader, *, stores: bool) -> RankFinder:
-        """Reads the options, and returns the range from `start` to `stop` without its LIMIT. `stores` says that the
-        command is ZRANGESTORE. Raises: `CommandError`.
+        """Parses `options` into this object. Returns a function that finds the ranks from `start` to `stop`, ignoring
+        LIMIT. `stores` is true for ZRANGESTORE. Raises: `CommandError`.
         """
         while options.left():
             if not stores and options.accept(b"WITHSCORES"):
@@ -117,7 +117,9 @@ class _RangeQuery:
         return parse_range(stop, start) if self.reverse and self.by != b"BYRANK" else parse_range(start, stop)
 
     def chunks(self, members: SortedSet, find: RankFinder) -> Iterator[ScoredChunk]:
-        """Returns the members that these options select from the range `find`, in the order of the reply."""
+        """Returns the members that these options select, in the order of the reply. `find` gives the ranks of the
+        requested range.
+        """
         lo, hi = find(members)
         if self.by == b"BYRANK":
             if self.reverse:
@@ -223,8 +225,8 @@ def remove_ranks(
 
 
 def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
-    """Returns whether to remove `ranks` by copying the other members to a new sorted set. That requires a large set,
-    and a remainder that needs less quota than the set and fits into one commit.
+    """Returns whether so little remains outside `ranks` that the range is best removed by copying the rest to a new
+    sorted set. The old set must be large. The copy must need less quota than the old set, and fit into one commit.
     """
     footprint = members.collection.stored_footprint
     if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:

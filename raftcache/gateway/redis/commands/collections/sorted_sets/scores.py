@@ -40,8 +40,9 @@ def parse_score_bound(argument: bytes) -> tuple[float, bool]:
 
 
 def _parse_double(argument: bytes, error: str) -> tuple[float, bytes]:
-    """Returns the double nearest to `argument`, and the digits before its exponent, which are empty for `inf`. Raises:
-    `CommandError` with the text `error`.
+    """Parses a decimal or hexadecimal float, and returns `(value, digits before the exponent)`. `inf` has no digits.
+
+    Raises: `CommandError` with the text `error`.
     """
     if len(argument) <= SCORE_BYTES_MAX:
         if match := _DECIMAL.fullmatch(argument):
