@@ -119,8 +119,8 @@ class ClientPortTls:
 
 WARNING_LIFETIME_DIVISOR = 5
 WARNING_PERIOD_MAX = timedelta(days=30)
-"""The longest time before a certificate's expiry at which warnings begin. They cover the last fifth of its lifetime, up
-to this limit. Automatic renewal (cert-manager, ACME clients) happens when a third is left, and so never triggers them.
+"""Warnings about a certificate's expiry begin when a fifth of its lifetime is left, but at most this long before it
+expires. Automatic renewal (cert-manager, ACME clients) happens when a third is left, and so never triggers them.
 """
 
 
@@ -152,8 +152,8 @@ class CertificateExpiry:
 
 
 def first_to_expire(files: TlsFiles) -> CertificateExpiry:
-    """Returns the certificate that expires first, among the node's own chain and the longest-lived authority. Raises:
-    `ConfigError` if a file cannot be read.
+    """Returns the certificate in `files` that expires first. Of the authorities, only the one that expires last is
+    considered. Raises: `ConfigError` if a file cannot be read.
     """
     found = [(files.certificate, each) for each in load_certificates(files.certificate, "certificate chain")]
     if files.authority is not None:

@@ -14,7 +14,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LO
 
 
 class AlertKeepingSslObject(ssl.SSLObject):
-    """The TLS state of one connection. It attaches the alert of a failed handshake to the error, for `alert_of`."""
+    """An `SSLObject` that attaches its unsent TLS alert to the error of a failed handshake. `alert_of` reads it."""
 
     outgoing: ssl.MemoryBIO
 

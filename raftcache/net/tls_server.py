@@ -148,8 +148,8 @@ class TlsServer:
         `on_refused` is called for failed handshakes. At most `handshakes_max` handshakes run at once. Each holds two
         file descriptors, and may take `handshake_seconds`.
 
-        Up to `waiting_max` further connections wait. That limit falls to `WAITING_MAX` while new file descriptors are
-        numbered `descriptors_max` or higher.
+        Up to `waiting_max` further connections wait. Only `WAITING_MAX` may wait while file descriptors are scarce,
+        that is, while new ones are numbered `descriptors_max` or higher.
         """
         self.context = context
         self._sockets = sockets
@@ -286,11 +286,12 @@ class TlsServer:
 
     def _make_room(self, host: str, counts: Counter[str]) -> None:
         """Cancels running handshakes to make room for a new one from `host`. `counts` maps each host to its number of
-        running handshakes.
+        running handshakes. It cancels:
 
-        It cancels all failed handshakes, and the slow handshakes of hosts with a higher count than `host`. Among hosts
-        with an equal count it cancels at most one slow handshake, and only if none has ended for a while. Without this
-        limit, each new connection of a busy client would cancel that client's previous handshake.
+        - all failed handshakes;
+        - all slow handshakes of hosts that run more than `host`;
+        - one slow handshake of a host that runs equally many, but only if no handshake has ended for a while. Otherwise
+          each new connection of a busy client would cancel that client's previous handshake.
         """
         now = self._loop.time()
         for task, pending in self._handshakes.items():

@@ -103,8 +103,8 @@ class Http2ClientConnection(Http2Connection):
         return stream
 
     def _on_frames(self, data: bytes, position: int) -> int:
-        """Handles the complete frames from `position` on, and returns the position after them. It tries the pattern
-        before it parses.
+        """Handles the complete frames from `position` on, and returns the position after them. Leading responses that
+        match the saved pattern need no parsing.
         """
         pattern = self._pattern
         if (
@@ -152,7 +152,7 @@ class Http2ClientConnection(Http2Connection):
         super()._on_header_block(stream_id, block, ended)
 
     def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
-        """Makes a response that arrived in one piece the pattern for later ones."""
+        """Saves the headers and trailers of the response just received as the pattern, if they are suitable."""
         block, block_last = self._blocks
         if head.content_length is not None:
             return  # the fast path does not check content-length

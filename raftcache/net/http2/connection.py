@@ -180,10 +180,10 @@ class Http2Connection:
             self._write_reset(stream.id, code)
 
     def open_window(self, stream: Http2Stream, wanted: int, *, at_once: bool = False) -> None:
-        """Raises the stream's receive window to `wanted` bytes, by a WINDOW_UPDATE.
+        """Widens the stream's receive window to `wanted` bytes, with a WINDOW_UPDATE.
 
-        To save frames, nothing is sent until the window has fallen to half of `wanted`. A caller that will not call
-        again passes `at_once`.
+        To save frames, the call does nothing while the window is above half of `wanted`. `at_once` widens it even then,
+        for a caller that will not call again.
         """
         if stream.remote_ended or stream.id not in self.streams:
             return
@@ -465,7 +465,9 @@ class Http2Connection:
     # --- Errors -------------------------------------------------------------------------------------------------------
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """Raises a violation for DATA on a stream that is not open, unless it was reset recently or is ignored."""
+        """Handles DATA on a stream that is not open. That raises a violation, unless this end has recently reset the
+        stream or ignores it.
+        """
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"DATA on stream {stream_id}, which is idle")
         if stream_id not in self._recently_reset and not self._is_ignored(stream_id):

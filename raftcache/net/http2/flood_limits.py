@@ -38,16 +38,16 @@ RESETS: Final = FloodLimit("cancelled or faulty streams", burst=2_000, per_secon
 completed call earns a token, because some clients cancel every second call.
 """
 CONTROL: Final = FloodLimit("PING, PRIORITY, empty and unknown frames", burst=1_000, per_second=50, per_finished=2)
-"""The limit on PING, PRIORITY, empty and unknown frames. grpc-core and grpc-go ping with every other burst of data, to
-measure the bandwidth.
+"""The rate limit on PING, PRIORITY, empty and unknown frames. It must allow for grpc-core and grpc-go, which measure
+the bandwidth by sending a PING with every second burst of data.
 """
 SETTINGS: Final = FloodLimit("SETTINGS", burst=100, per_second=1, per_finished=0)
 """The limit on SETTINGS frames, each of which may change the windows of all streams. Clients send one at the start, and
 some send more as their window grows.
 """
 WINDOWS: Final = FloodLimit("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_finished=8)
-"""The limit on WINDOW_UPDATE frames. The most eager clients (Node.js) send two for each frame they receive. So every 16
-KiB of sent data earns as many tokens as a completed call.
+"""The rate limit on a client's WINDOW_UPDATE frames. Node.js, the most eager client, sends two for each frame that it
+receives. To allow for that, the client also earns `per_finished` tokens for every 16 KiB sent to it.
 """
 
 

@@ -131,9 +131,7 @@ class RequestHead:
     """Whether the request's compressed messages use gzip. If not, it must have no compressed messages."""
     fields: Fields
     http_status: bytes = b"200"
-    """The HTTP status to respond with. Any other than 200 means that this is not a gRPC request, and it gets only that
-    status.
-    """
+    """The HTTP status to respond with: 200 for a gRPC request. Any other request gets only an HTTP error status."""
     error: ErrorStatus | None = None
     """The status with which the call must be refused because of its headers, or None if they are acceptable."""
     cluster: str = ""
@@ -259,7 +257,7 @@ def prefix_of(message: bytes) -> bytes:
 
 
 def frame_message(message: bytes) -> bytes:
-    """Returns `message` behind gRPC's five-byte length prefix, marked as not compressed."""
+    """Returns gRPC's five-byte prefix for an uncompressed message, followed by `message`."""
     return _PREFIX.pack(0, len(message)) + message
 
 
@@ -282,7 +280,9 @@ class MessageReader:
         self._gzip = gzip
         self._buffer = bytearray()
         self._next_bytes = PREFIX_BYTES
-        """The bytes that the buffer must hold for reading to continue: a prefix, or a prefix and its message."""
+        """The buffer size needed to parse on: that of the next length prefix, plus its message once the length is
+        known.
+        """
 
     @property
     def buffered(self) -> int:

@@ -67,8 +67,8 @@ def validate_trailers(fields: Fields) -> str:
 
 
 def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
-    """Returns what is wrong with `fields`, which must not be pseudo-headers, or "" if they are valid. A
-    `content-length` is stored in `head`.
+    """Returns what is wrong with the header `fields`, or "" if they are valid. A pseudo-header among them is an error.
+    It also sets `head.content_length` if they have a `content-length`.
     """
     for field in fields:
         # A good pseudo-header is good only in its place.

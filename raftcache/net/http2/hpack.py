@@ -260,8 +260,8 @@ class HpackDecoder:
         return block[position] == encoded[0] and block[position : position + len(encoded)] == encoded
 
     def _header_list(self, entries: list[TableEntry], size: int) -> HeaderList:
-        """Returns a `HeaderList` of `entries`, reusing an equal recent list if there is one. `size` is the bytes of the
-        whole list, including headers that exceeded the limit.
+        """Returns a `HeaderList` of `entries`, reusing an equal recent list if there is one. `size` is the bytes of all
+        headers in the block, including those that the size limit kept out of `entries`.
         """
         too_large = size > self._fields_bytes_max
         may_cache = not too_large and size <= _CACHED_LIST_BYTES_MAX

@@ -51,8 +51,8 @@ def code_of(symbol: int) -> str:
 
 
 def _tree() -> list[list[int]]:
-    """Returns the inner nodes of the Huffman tree, root first. Each has two branches, which are the number of the next
-    node or `~symbol`.
+    """Returns the inner nodes of the Huffman tree, root first. Each is a pair of children, for the bits 0 and 1. A
+    child is the index of an inner node, or `~symbol` for a leaf.
     """
     nodes: list[list[int]] = [[0, 0]]
     for symbol, code in enumerate(_CODES):

@@ -78,13 +78,15 @@ class Http2Sender:
         self.unsent = 0
         """The bytes of DATA that wait in the queues of all streams."""
         self.finished = 0
-        """The number of streams that this end has completed, by which the flood limits measure useful work."""
+        """The number of streams on which this side has finished sending. Flood protection counts them as useful work.
+        """
         self.framed_bytes = 0
-        """The total bytes of DATA sent through the streams' queues, which includes all large messages. The peer may
-        send WINDOW_UPDATEs in proportion to it.
+        """The total bytes of DATA sent through the streams' queues, as all large messages are. The number of
+        WINDOW_UPDATE frames that the peer is allowed to send grows with this total.
         """
         self.taken: list[Http2Stream] = []
-        """The streams that have finished sending a chunk of `send_data` since the layer above last emptied this list.
+        """The streams that have completely sent a chunk given to `send_data`. The layer above reads and empties this
+        list.
         """
         self._encoder = HpackEncoder()
         self._sendable: deque[Http2Stream] = deque()
@@ -182,7 +184,7 @@ class Http2Sender:
         self._send_queued()
 
     def end(self, stream: Http2Stream, trailers: Fields) -> None:
-        """Ends the stream after its queued data. A request ends with empty `trailers`."""
+        """Ends the stream once its queued data is sent. `trailers` is empty if this side is sending a request."""
         assert not stream.local_ended, f"stream {stream.id} is ended twice"
         if stream.queue:
             stream.trailers = trailers

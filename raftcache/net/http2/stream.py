@@ -39,8 +39,8 @@ class Http2Stream:
         self.headers_received = False
         """Whether the peer has sent the headers that begin its request or response."""
         self.timeout_ns = NO_TIMEOUT
-        """On a server, the request's `grpc-timeout`, or `NO_TIMEOUT`. The request's header list has only a placeholder
-        for it, because requests share that list.
+        """On a server, the request's `grpc-timeout`, or `NO_TIMEOUT`. It is kept here so that requests with different
+        timeouts can share one header list, which has a placeholder instead.
         """
         self.length_left: int | None = None
         """The bytes of DATA still to come according to the peer's `content-length`. It is None without that header, as
