@@ -36,12 +36,12 @@ UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND
 an election takes.
 """
 PAUSE_NS: Final = NS_PER_SECOND
-"""If this much time passes between two ticks, the process counts as having been paused. A change of users waits longer
-than this for a node that does not respond.
+"""A gap this long between two ticks means that the process was paused, and may have missed a revocation. A shorter gap
+is harmless, because a change of users waits longer than this for each node.
 """
 HOLD_TICKS_MAX: Final = 30
-"""After the process was paused, requests wait at most this many ticks (3 s) for the catalog to confirm the users. Then
-the node behaves like any node that cannot reach the catalog.
+"""After a pause of its process, a node holds requests until the catalog confirms that its users and roles are current.
+It waits at most this many ticks (3 s), and then behaves like any node that cannot reach the catalog.
 """
 START_WAIT_SECONDS: Final = 5.0
 """How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients
@@ -65,9 +65,10 @@ class AuthSync:
         had_access_control: bool = False,
         plain_peer_port: bool = False,
     ) -> None:
-        """`had_access_control` says that the data directory has started over as a new node, and that access control may
-        have been on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` is only
-        reported, in `NodeAuthState`.
+        """`had_access_control` is True if this node was reset to a new one, and its former cluster may have had access
+        control on. The node then refuses clients until it is in a cluster again.
+
+        `plain_peer_port` is True if the peer port has no TLS. It is only reported, in `NodeAuthState`.
         """
         self._was_closed = had_access_control
         self._plain_peer_port = plain_peer_port
@@ -125,7 +126,7 @@ class AuthSync:
                     await asyncio.sleep(0.02)
 
     async def _pull_from(self, peer: NodeId) -> None:
-        """Adopts the cluster metadata of the node `peer` if that answers and has a newer version."""
+        """Asks the node `peer` for newer cluster metadata, and adopts it. A failed request is ignored."""
         engine = self._node.engine
         assert engine is not None, "only a member of a cluster has peers"
         with contextlib.suppress(RaftCacheError):
@@ -158,8 +159,8 @@ class AuthSync:
         return {message: "auth_table_unconfirmed"}
 
     def _on_metadata(self) -> None:
-        """Puts a new table into effect, and has open streams checked without waiting for a tick. A restore relies on
-        that: it writes keys as soon as all nodes have the backup's users.
+        """Applies the table of new cluster metadata, and has the rights of open streams rechecked without waiting for a
+        tick. That matters to a restore, which writes keys as soon as all nodes have the backup's users.
         """
         generation = self._authorizer.generation
         self._update()
@@ -179,7 +180,7 @@ class AuthSync:
         )
 
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Notes that the table was current at `started_ns`, if the read that began then has succeeded."""
+        """Handles the end of a catalog read that began at `started_ns`. Success confirms the table as of that time."""
         if not isinstance(outcome, RaftCacheError):
             self._read_ns = max(started_ns, self._read_ns)
             self._confirmed_ns = max(started_ns, self._confirmed_ns or started_ns)

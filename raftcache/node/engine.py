@@ -153,7 +153,9 @@ class Engine:
         self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
         self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
         self._unapplied_bytes = 0
-        """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
+        """The bytes of log entries that wait to be applied, summed over the replicas that have work. It is recounted
+        before the engine steps those replicas, and is valid only while it does.
+        """
         self._closed = False
 
     def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
@@ -312,7 +314,9 @@ class Engine:
 
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level. Check it before proposing, sending or storing what older releases lack."""
+        """The cluster's feature level. Check it before proposing, sending or storing anything that older releases do
+        not understand.
+        """
         return self.registry.metadata.feature_level
 
     def local(self, shard: ShardId) -> Replica | None:

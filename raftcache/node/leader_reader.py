@@ -64,7 +64,9 @@ class LeaderReader:
         is 0 between entries. A change means that more of that entry was applied.
         """
         self._unchanged: KeyEntry | None = None
-        """The collection that `page` last found unchanged, to save a check per page. Any apply resets it to None."""
+        """The key entry of the collection that `page` last verified as unchanged, so that its further pages need no
+        check. It is reset to None when the shard has applied anything.
+        """
         self.random = engine.random
 
     def check_leader(self) -> None:
@@ -155,9 +157,10 @@ class LeaderReader:
     def list_keys(
         self, operation: Scan | ListKeys, *, hide_due: bool = False
     ) -> tuple[ScanResult | ListKeysResult, int]:
-        """Returns one page of keys, and the work that this took in bytes (see `KeyTable.work_bytes`). It includes keys
-        that are due to expire, as long as no applied log entry has reached their expiry time. With `hide_due` it
-        leaves them out, and no reply that must be linearizable may depend on the page.
+        """Returns one page of keys, and the cost of reading it in bytes (see `KeyTable.work_bytes`).
+
+        A key whose TTL has run out is still listed until the log has advanced the shard time to its expiry. `hide_due`
+        leaves such keys out, but the page must then not be used for a linearizable reply.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
         """
@@ -206,8 +209,8 @@ class LeaderReader:
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
 
     def _has_advanced(self) -> bool:
-        """Returns whether the state machine has applied anything since the last read, or is in the middle of an atomic
-        command. It notes where the state machine is now.
+        """Returns whether the state may have changed since the last call: the state machine has applied something, or
+        is in the middle of an atomic command.
         """
         machine = self._machine
         if self._index == machine.applied_index and self._pauses == machine.pauses:

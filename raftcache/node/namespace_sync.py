@@ -39,8 +39,8 @@ delegation of the client cache.
 """
 SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
 ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
-"""How long a shard's leader waits for the `QuotaAllocator` to divide a namespace's changed limit, before it computes
-its own share. The allocator divides by usage, and so evicts less.
+"""How long a shard's leader waits for its share of a namespace's changed limit from the `QuotaAllocator`, before it
+computes the share itself. Waiting causes fewer evictions, because the allocator divides the limit by usage.
 """
 PROPOSALS_MAX: Final = 128
 """The most proposals of a list of namespaces that this node has in flight, which bounds the work of one turn."""
@@ -57,7 +57,7 @@ class _AdoptionWait:
     deadline_ns: int
     done: OnAdopted
     awaited_nodes: set[NodeId]
-    """The nodes that should have the list too, and have neither confirmed that nor failed to respond."""
+    """The nodes that have yet to confirm that they have the list. A node that fails to respond is removed."""
     in_flight: set[NodeId] = field(default_factory=set)
     confirmed: AdoptingShards = field(default_factory=dict)
 
@@ -81,9 +81,9 @@ class NamespaceSync:
         self._proposals = proposals
         self._metadata = metadata
         self._epoch = 0
-        """The epoch of the list with which all replicas were last compared."""
+        """The epoch of the list of namespaces when this node last checked all its replicas for an outdated list."""
         self._behind_since_ns: dict[Replica, int] = {}
-        """Maps each local leader whose shard has an older list than this node to the time when that was first seen."""
+        """The leaders on this node whose shard has an outdated list, each with the time at which that was noticed."""
         self._proposing: set[Replica] = set()
         self._unanswered: list[tuple[int, Callable[[AdoptingShards | None], None]]] = []
         self._waits: list[_AdoptionWait] = []
@@ -108,8 +108,8 @@ class NamespaceSync:
             self._env.scheduler.call_soon(partial(self._update_leaders, []))
 
     def _update_leaders(self, replicas: list[Replica]) -> None:
-        """Proposes this node's list through each local leader whose shard has an older one. It checks `replicas`, and
-        the leaders that were behind before.
+        """Proposes this node's list of namespaces to the shards that it leads, if theirs is older. It checks all
+        replicas after a change of the list, and otherwise only `replicas` and those already known to be outdated.
         """
         listed, now_ns = self._registry.metadata.namespaces, self._env.clock.monotonic_ns()
         if self._epoch != listed.epoch:
@@ -134,8 +134,8 @@ class NamespaceSync:
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
-        """Handles the outcome of a proposal. If it succeeded and no other is in flight, this proposes the list to the
-        shards that still lack it. After an error, the next tick does so.
+        """Handles the outcome of a proposal. When the last one in flight succeeds, the list is proposed to the shards
+        that still lack it. After an error, that is left to the next tick.
         """
         self._proposing.discard(replica)
         if isinstance(outcome, InternalResult) and not self._proposing:
@@ -218,7 +218,9 @@ class NamespaceSync:
         self._maybe_finish(wait)
 
     def _maybe_finish(self, wait: _AdoptionWait) -> None:
-        """Ends the wait if it is complete or overdue. The children of a split must confirm the list themselves."""
+        """Ends the wait once all its shards and nodes have confirmed the list, or its deadline has passed. If a shard
+        splits meanwhile, its confirmation does not count for its children.
+        """
         if wait not in self._waits:
             return
         shards = {shard for number in wait.numbers for shard in self.shards_of(number)}
@@ -243,7 +245,9 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:
-    """Returns whether `listed` changes the limits that this shard has stored for any sharded namespace."""
+    """Returns whether the new list of namespaces, `listed`, changes a limit that is divided among the shards, that is,
+    a limit of a sharded namespace. The old limits are those that `machine` has stored.
+    """
     shares = machine.namespaces.shares
     return any(
         each.limits() != shares[each.number].namespace.limits()

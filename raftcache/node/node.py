@@ -195,7 +195,7 @@ class Node:
             subscriber()
 
     def tick(self) -> None:
-        """Ticks the engine. An exception that no single replica caused ends the process."""
+        """Ticks the engine. The engine handles the errors of single replicas; any other exception ends the process."""
         if self.engine is None:
             return
         try:

@@ -23,7 +23,7 @@ ROLE_NAMES: Final = {
     RaftRole.LEADER: "leader",
 }
 CONNECT_TICKS: Final = 30
-"""The ticks (3 s) after a node's start in which it and its peers may not have dialled each other yet."""
+"""For this many ticks (3 s) after its start, a node reports no unreachable peers, as it may still be connecting."""
 
 
 class LeaderStatus(Struct, kw_only=True):
@@ -41,7 +41,7 @@ class LeaderStatus(Struct, kw_only=True):
     """What the repair of the Raft group's membership is waiting for, or "" if the members match the cluster metadata.
     """
     diverged: list[ReplicaId]
-    """The replicas whose states differ while no majority decides which one is right."""
+    """The replicas whose states differ from each other, if no majority agrees on one state."""
 
 
 class ReplicaStatus(Struct, kw_only=True):
@@ -79,8 +79,8 @@ class ReplicaStatus(Struct, kw_only=True):
     state_lost: bool
     """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
     unreachable_logs: list[ReplicaId]
-    """The peers that have no state machine and refuse to vote for this replica, because it lacks log entries that they
-    have already compacted.
+    """The peers whose logs this replica cannot catch up with, so that they refuse to vote for it. They have compacted
+    the entries that it lacks, and have no state machine to make a snapshot from.
     """
     as_leader: LeaderStatus | None
     """What the replica knows as the shard's leader, or None if it does not lead."""
@@ -102,7 +102,9 @@ class ProcessFindings(Struct):
     notices: dict[str, str] = {}
     """Maps the message of each notice to its finding code. A notice leaves the cluster healthy."""
     since_ms: dict[str, int] = {}
-    """The wall-clock time at which the node first saw each condition, by `code` or by `code/shard` or `code/node`."""
+    """The wall-clock time at which the node first saw each condition. The key is the condition's code, followed by
+    `/shard` or `/node` if it concerns one.
+    """
 
 
 class NodeStatus(Struct, kw_only=True):
@@ -136,7 +138,8 @@ class NodeStatus(Struct, kw_only=True):
     advertised_log_latency_ms: int
     """The log write latency that the node reports to its peers. They use it to decide on leader transfers."""
     outpaced_latency_ms: int
-    """The usual latency of the node's log if it gives up leaderships to nodes with faster disks; otherwise 0."""
+    """The node's usual log latency, if it is so slow that the node hands its leaderships to faster nodes. Otherwise 0.
+    """
     refused_peers: dict[NodeId, str]
     """The nodes whose connections this node has refused, each with the latest reason."""
     unreachable_peers: list[NodeId] | None
@@ -165,8 +168,10 @@ def node_status(
     findings: ProcessFindings,
     siblings: dict[str, str],
 ) -> NodeStatus:
-    """Returns this node's report for `raftcache status`. To `findings` it adds the engine's notices, and a notice if
-    other nodes of this host have not joined. `siblings` maps those nodes' names to their peer addresses.
+    """Returns this node's report for `raftcache status`. It includes `findings` and the engine's notices.
+
+    `siblings` maps the names of the host's other nodes to their peer addresses. A notice lists those that have not
+    joined the cluster.
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes

@@ -129,8 +129,9 @@ class BackupAdmin:
     async def auth_table(self, *, always_enabled: bool) -> AuthTable:
         """Returns the cluster's current users, roles and tokens for a backup, by a linearizable read of the catalog.
 
-        `always_enabled` says that this node makes clients sign in even while access control is off. The result then has
-        access control switched on, because the nodes of a restored cluster may have other settings.
+        `always_enabled` says that this node's settings make clients sign in even while access control is off. The
+        result then has access control switched on, so that a cluster restored without those settings is still
+        protected.
 
         Raises: `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """
@@ -183,15 +184,15 @@ class BackupAdmin:
         always_enabled: bool = False,
         origin: JobOrigin = OPERATOR,
     ) -> BegunRestore:
-        """Begins or resumes a restore, and closes the cluster to clients. If the cluster was open, or access control is
-        on afterwards, it waits until every node knows of the restore.
+        """Begins or resumes a restore, and closes the cluster to clients. It waits for every node to learn of this if
+        the cluster served clients before, or now has access control on.
 
         `revision` is the highest revision in the backup, `saved_ms` the time at which it was saved, and `auth` its
         users, which are merged into the cluster's. `always_enabled` is as for `auth_table`.
 
-        Raises: `PreconditionFailed` if the cluster holds keys or leases, has had another or a completed restore, or has
-        users or roles that conflict with the backup's; `Unavailable` if a node does not respond, and the call must be
-        repeated.
+        Raises: `PreconditionFailed` if the cluster holds keys or leases, has begun to restore another backup, has
+        completed a restore, or has users or roles that conflict with the backup's; `Unavailable` if a node does not
+        respond, and the call must be repeated.
         """
         _check_backup(backup)
         metadata = await self._peers.read_metadata()
@@ -347,8 +348,8 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 def _with_restore_begun(
     spec: RestoreSpec, origin: JobOrigin, now_ms: int, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns the metadata with a restore job running. It reuses the job that `init --for-restore` made or a cancelled
-    one, and otherwise submits a new one.
+    """Returns the metadata with a restore job running. It submits a new job unless it can reuse one: a cancelled
+    restore, or the job that `init --for-restore` made.
     """
     job = metadata.restore_job
     if job is None:

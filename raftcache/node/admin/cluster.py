@@ -383,8 +383,8 @@ class ClusterAdmin:
 
 
 def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
-    """Raises `PreconditionFailed` if a `replaced` node is up and holds replicas, because the operator may have named
-    the wrong node.
+    """Guards against replacing the wrong node: raises `PreconditionFailed` if a node in `replaced` is still up and
+    holds replicas.
     """
     for node in info.nodes:
         if node.node in replaced and node.alive and node.replicas:
@@ -396,8 +396,8 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Applies `spec`, which cancels the addition of a replica, and returns the new metadata. `checked` is the change
-    that `spec` produced when the caller validated it.
+    """Returns `metadata` with the addition of a replica cancelled by the removal `spec`. The result must still be the
+    kind of change that the caller has validated, `checked`.
 
     Raises: `PreconditionFailed` if the shard has changed meanwhile, so that `spec` would now remove a voter.
     """

@@ -50,7 +50,7 @@ class _EventPeerProgress:
     """Which of this node's events one event peer (a node that keeps copies of all events) has stored."""
 
     run: str = ""
-    """The id of the event peer's process that confirmed `stored`. After a restart it may have lost some events."""
+    """The id of the peer process that confirmed `stored`. A new id means a restart, which may have lost events."""
     stored: set[str] = field(default_factory=set)
     """The event lines that the event peer has confirmed."""
     version: int = 0
@@ -94,8 +94,8 @@ class EventReplicator:
         self._node.env.rpc.call(node, STORE_EVENTS, page, partial(self._on_page_stored, peer, page))
 
     def _on_page_stored(self, peer: _EventPeerProgress, page: list[str], run: str | RaftCacheError) -> None:
-        """Records that the event peer has stored the events in `page`. `run` is the id of its process. A new id means a
-        restart, which voids the peer's earlier confirmations.
+        """Records that the event peer has stored the events in `page`, unless `run` is an error. `run` is the id of the
+        peer's process. A new id means that the peer has restarted, so earlier events must be sent again.
         """
         peer.in_flight = False
         if isinstance(run, RaftCacheError):

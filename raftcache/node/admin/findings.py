@@ -68,7 +68,7 @@ class Finding:
     node: NodeId = NodeId(0)
     shard: int = -1
     since_ms: int = 0
-    """When a node that is still running first saw the condition, by that node's wall clock, or 0 if that is unknown."""
+    """The wall-clock time at which a node first saw the condition, or 0 if unknown. Only nodes that still run count."""
 
     @property
     def severity(self) -> str:

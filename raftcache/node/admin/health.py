@@ -78,8 +78,9 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
 
 
 def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
-    """Returns the earliest wall-clock time, in milliseconds, at which a node in `witnesses` saw a problem in `keys`,
-    such as `no_leader/3`, or 0. It takes the earliest because a restarted node has forgotten when the problem began.
+    """Returns when a problem began, in wall-clock milliseconds, or 0 if no node in `witnesses` reports it. `keys` name
+    the problem, as in `no_leader/3`. The earliest reported time counts, because a restarted node reports too late a
+    time.
     """
     times = [each.findings.since_ms[key] for each in witnesses for key in keys if key in each.findings.since_ms]
     return min(times, default=0)

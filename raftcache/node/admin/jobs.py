@@ -59,7 +59,7 @@ class JobAdmin:
         return job
 
     async def steps(self, job: Job) -> list[str]:
-        """Returns one line for each shard that the job is changing, with what its leader waits for."""
+        """Describes the job's current step in each shard that it is changing: what the shard's leader waits for."""
         shards = (
             {shard.shard for shard in self._node.require_engine().metadata.shards_of_job(job)} if job.is_open else set()
         )

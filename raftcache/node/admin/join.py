@@ -20,7 +20,8 @@ def with_joined(
 ) -> ClusterMetadata:
     """Returns the cluster metadata with `nodes` added, or with their entries updated if they are members.
 
-    A new node with a member's name and address replaces that member. The cluster would soon do so automatically anyway.
+    A new node with a member's name and address replaces that member at once, without waiting for the automatic
+    replacement.
 
     Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another address.
     """
@@ -52,7 +53,7 @@ def describe_join(found: NodeIdentity, *, before: ClusterMetadata, after: Cluste
 
 
 def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:
-    """Returns a phrase on which replicas the joined node holds, when it will get some, or why it will get none."""
+    """Returns a phrase that says how many replicas the joined node holds, when it gets some, or why it gets none."""
     if listed.state is not NodeState.ACTIVE:
         return f"it is still {listed.state.value} and gets no replicas"
     for job, _ in replacements_by(metadata, [found]):

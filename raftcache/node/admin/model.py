@@ -14,7 +14,7 @@ from raftcache.telemetry.facts import NodeFacts
 
 @dataclass(slots=True)
 class ReplicaInfo:
-    """The status of one replica, as reported by the shard's leader, or else by its most up-to-date replica."""
+    """The status of one replica, as its leader reports it. Without a leader, the most up-to-date replica reports."""
 
     replica: ReplicaId
     node: NodeId

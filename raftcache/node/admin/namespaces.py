@@ -136,8 +136,10 @@ class NamespaceAdmin:
     async def _update_names(
         self, name: str, change: Callable[[NamespaceList], NamespaceList], if_versions: dict[str, str] | None = None
     ) -> NamespaceList:
-        """Applies a `change` that drops, renames or replaces the namespace `name`, and returns the new list. It first
-        suspends the namespaces that lose their names, and waits for their shards. `if_versions` is as for `replace`.
+        """Applies a `change` that drops, renames or replaces the namespace `name`, and returns the new list.
+
+        It first suspends the affected namespaces, and waits until their shards know that. `if_versions` is as for
+        `replace`.
         """
         suspended = await self._update(lambda old: old.with_suspended(old.losing_names_in(change(old))))
         losing = suspended.losing_names_in(change(suspended))
@@ -203,8 +205,8 @@ class NamespaceAdmin:
         return parts
 
     async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
-        """Waits until the nodes, and the shards of the namespace `name`, have the list `listed`. Returns the message
-        `response`, with a warning appended if the wait timed out.
+        """Waits until the new list of namespaces, `listed`, has reached the nodes and the shards of the namespace
+        `name`. Returns the operator's message `response`, with a warning appended if the wait timed out.
         """
         try:
             await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
@@ -237,7 +239,7 @@ class NamespaceAdmin:
         return self._node.require_engine().namespace_sync.shards_of(number)
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:
-        """Sums the replicas' usage reports into one namespace's size, evictions and expirations, once per shard."""
+        """Returns a namespace's size, evictions and expirations, from the newest report of each of its shards."""
         shards = self._shards_of(namespace.number)
         reports = [report for report in reports if report.shard in shards and namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
@@ -255,12 +257,14 @@ class NamespaceAdmin:
 
 
 def _version(namespace: Namespace, changes: int) -> str:
-    """Returns the `NamespaceInfo.version` of a namespace whose shards have counted this many changes of its keys."""
+    """Returns a namespace's `NamespaceInfo.version`. `changes` counts the changes to its keys, over all shards."""
     return f"{namespace.number}.{changes}"
 
 
 async def _decode_reports(usage: list[NamespaceUsageReport]) -> list[ReplicaUsageReport]:
-    """Returns the report of each replica. It pauses after each node, or thousands of shards would stall the event loop."""
+    """Decodes the nodes' usage reports into one report per replica. It yields to the event loop after each node,
+    because there may be thousands of shards.
+    """
     reports: list[ReplicaUsageReport] = []
     for of_node in usage:
         reports += read_reports(of_node)
@@ -269,7 +273,9 @@ async def _decode_reports(usage: list[NamespaceUsageReport]) -> list[ReplicaUsag
 
 
 def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:
-    """Raises `PreconditionFailed` if a suspended namespace has changed since `version`, or its locks are held."""
+    """Raises `PreconditionFailed` if clients were still using a suspended namespace: its keys have changed since
+    `version`, or a lock in it is held. `parts` holds its state in each shard.
+    """
     own = [part for part in parts if part.namespace == namespace.number]
     if version != _version(namespace, sum([part.changes for part in own])):
         advice = "stop the clients that write to it, and try again"

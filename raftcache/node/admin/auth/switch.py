@@ -31,7 +31,7 @@ class AuthSwitch:
         return metadata, [(entry, states.get(node)) for node, entry in metadata.nodes.items()]
 
     async def enable(self, caller: AdminCaller, *, force: bool = False) -> AuthChange:
-        """Switches access control on, and warns of nodes whose peer ports let anybody get around it.
+        """Switches access control on. It warns of exposed peer ports without TLS, which bypass access control.
 
         Raises: `PreconditionFailed` if there is no administrator, or, without `force`, if the caller's own credentials
         are not those of an administrator.

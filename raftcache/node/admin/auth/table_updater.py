@@ -16,7 +16,9 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.node import Node
 
 PROPAGATION_TIMEOUT_NS: Final = 3 * NS_PER_SECOND
-"""How long to wait for a change to reach the responding nodes. A node that has missed it asks for it within 2 s."""
+"""How long to wait until all responding nodes have a change of users, roles or tokens. A node that misses a change
+fetches it within 2 s.
+"""
 OWN_CHANGES_MAX: Final = 30
 """How many times per minute a non-administrator may ask one node to change their own passwords or tokens. The limit
 exists because every change makes all nodes write their metadata.

@@ -66,7 +66,7 @@ class UserAdmin:
         revoke: tuple[str, ...],
         certificate_name: str | None,
     ) -> AuthChange:
-        """Revokes and grants roles of a user. A `certificate_name` of None keeps the user's own, and "" removes it."""
+        """Revokes and grants roles of a user, and sets its `certificate_name`: None keeps it, and "" removes it."""
         check_name("user", name)
 
         def change(table: AuthTable) -> AuthTable:
