@@ -121,8 +121,8 @@ class RaftConfig:
 
     @property
     def lease_ns(self) -> int:
-        """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the minimum time for
-        which voters refuse to vote after a heartbeat, less the allowed clock drift.
+        """The duration of a leader's lease in nanoseconds. It is the election timeout or `VOTE_EMBARGO_NS_MIN`,
+        whichever is shorter, minus a margin for clock drift.
         """
         return min(self.settings.election_timeout_ns, VOTE_EMBARGO_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
@@ -301,8 +301,8 @@ class Raft:
         self.lead_transferee: ReplicaId = NO_REPLICA
         """The target of the leader transfer in progress, or 0. Proposals are refused during a transfer."""
         self._timeout_now_sent = False
-        """Whether this leader has sent a `TimeoutNow` in its term. If so it has no lease: the message may start an
-        election at any time, in which voters vote even though the leader is alive.
+        """Whether this leader has sent a `TimeoutNow` in its term. If so, it has no lease: the message may start an
+        election at any later time, and voters take part in it even if they have just heard from this leader.
         """
 
         # Reads.
@@ -311,10 +311,12 @@ class Raft:
 
         # Snapshots.
         self._snapshot_wanted: Index = Index(log.first_index() - 1)
-        """While the state machine is lost, the lowest snapshot index from which the log can continue."""
+        """The lowest index that a snapshot must have to replace a lost state machine. An older snapshot would leave a
+        gap before the log's first entry.
+        """
         self.checkpoint_wanted: Index = Index(0)
-        """On a leader, the lowest index of a snapshot that some follower needs and that no checkpoint provides yet, or
-        0. The caller should make a checkpoint when it is set.
+        """If not 0, the leader asks the caller to take a checkpoint at this index or later. A follower needs a
+        snapshot, and no existing checkpoint is recent enough.
         """
 
         self.behind_compaction = False
@@ -368,8 +370,8 @@ class Raft:
         return self.vote_floor is not None and (self.log.last_term, self.log.last_index) < self.vote_floor
 
     def may_repair_log(self) -> bool:
-        """Returns whether this replica may now refill a damaged log with entries that it fetches from any other replica
-        (`repair_log`). It may only while no leader is there to send them and no snapshot is being installed.
+        """Returns whether `repair_log` may now append entries fetched from other replicas. That is allowed only while
+        the group has no active leader and no snapshot is being installed.
         """
         return self.role is not RaftRole.LEADER and not self._in_vote_embargo() and not self.log.restoring
 
@@ -567,9 +569,9 @@ class Raft:
         """Starts a linearizable read (thesis §6.4). `context` is the caller's id for the read: a later `Ready` names it
         in `read_states`, with the read index, or in `reads_dropped`.
 
-        A nonzero `lease_at_ns` lets a leader skip the heartbeat round if its lease holds at that time. The time must be
-        read *after* the client's request arrived: by an older one the lease might seem valid although another leader
-        has completed writes since.
+        A nonzero `lease_at_ns` lets a leader skip the heartbeat round if its lease holds at that time. The clock must
+        be read *after* the client's request arrived. With an earlier time, the lease might seem valid although another
+        leader has completed writes since.
 
         Raises (definite):
             Unavailable: no leader is known, or this replica waits for a snapshot.
@@ -660,8 +662,8 @@ class Raft:
         return FollowerHealth.VERIFYING if progress.state_unverified else FollowerHealth.IN_SYNC
 
     def _needs_snapshot(self, progress: Progress) -> bool:
-        """Returns whether the follower is getting a snapshot, or its next entry is compacted. The state alone does not
-        tell, because the follower is back in PROBE between two attempts to send a snapshot.
+        """Returns whether the follower is getting a snapshot, or its next entry is compacted. Testing `progress.state`
+        is not enough, because it returns to PROBE between two attempts to send a snapshot.
         """
         return progress.state is ProgressState.SNAPSHOT or progress.next < self.log.first_index()
 
@@ -706,9 +708,10 @@ class Raft:
             self.report_unreachable(peer)
 
     def lower_vote_floor(self, end: LogEnd) -> None:
-        """Lowers this replica's vote floor to `end`, the term and index at which a leader's log ends, if that is safe.
-        The floor is the log position that the replica may have acknowledged before disk damage shortened its log; it
-        votes only for logs that reach it.
+        """Lowers this replica's vote floor to `end`, the last term and index of a leader's log, if that is safe.
+
+        A replica has a vote floor after disk damage has shortened its log. The floor is the highest log position that
+        it may have acknowledged, and it votes only for candidates whose log reaches that far.
 
         The leader must have reported `end` *after* this replica was opened.
         """
@@ -914,7 +917,7 @@ class Raft:
         """Returns whether this replica must refuse votes, because it leads or may have heard from a leader within
         `vote_embargo_ns`.
 
-        Leader leases rely on this (`lease_ends_ns`), so a new term does not end it.
+        The embargo continues even into a new term, because leader leases rely on it (`lease_ends_ns`).
         """
         return self.config.check_quorum and (
             self.role is RaftRole.LEADER or self._now_ns - self._leader_contact_ns < self.config.vote_embargo_ns
@@ -1057,11 +1060,11 @@ class Raft:
                 queue.append(RequestVote(voter, self.id, term, last_index, last_term, pre=pre, transfer=transfer))
 
     def _on_request_vote(self, message: RequestVote) -> None:
-        """Grants or refuses a candidate's vote or pre-vote request, and queues the response to be sent once the vote is
-        durable.
+        """Grants or refuses a candidate's vote or pre-vote request. The response is sent once the vote is durable.
 
-        Besides Raft's rules (§5.2, §5.4.1), it refuses if it has just heard from a leader that did not ask for this
-        campaign, or if the candidate lacks entries that damage has cut from this replica's log.
+        Besides Raft's rules (§5.2, §5.4.1), there are two reasons to refuse:
+        - This replica has just heard from a leader, and the campaign is not part of a leader transfer.
+        - This replica has lost the tail of its log to damage, and the candidate lacks those entries too.
         """
         candidate = message.from_
         # Raft §5.2: one vote per term, first come first served, and repeatable for the same candidate. No vote once the
@@ -1311,8 +1314,8 @@ class Raft:
             return
 
     def _send_append(self, peer: ReplicaId, progress: Progress, *, with_entries: bool) -> bool:
-        """Sends one append message to `peer` and returns True. Returns False if the entries that it needs are damaged,
-        or are compacted, in which case a snapshot is sent if possible.
+        """Sends one append message to `peer`, and returns whether it could. It cannot if the entries that `peer` needs
+        are damaged or compacted. If they are compacted, it tries to send a snapshot instead.
         """
         previous = Index(progress.next - 1)
         previous_term = self.log.term(previous)
@@ -1524,9 +1527,9 @@ class Raft:
     def _maybe_clear_vote_floor(self) -> None:
         """Clears `vote_floor` once the damaged log is complete again, so that this replica votes normally.
 
-        The log is complete when it durably holds an entry at or above the floor that the *current* leader committed in
-        its own term. This leader was elected under the floor's restriction, so it has every committed entry of the lost
-        tail, and now this replica has too.
+        The log is complete once it has a durable, committed entry of the *current* leader's term at or above the floor.
+        That leader was elected with the floor in force, so it has every committed entry that this replica had lost. The
+        two logs now match that far, so this replica has them again.
         """
         assert self.vote_floor is not None
         index = min(self.log.commit, self.log.durable)
@@ -1560,8 +1563,8 @@ class Raft:
                     self._release_read(read.origin, read.context, read_round.index)
 
     def _quorum_position(self) -> int:
-        """Returns the position (the send time) of the newest round of heartbeats that a majority has acknowledged, or 0
-        if there is none in this term.
+        """Returns the position of the newest round of heartbeats that a majority has acknowledged, or 0 if there is
+        none in this term. A round's *position* is its send time.
         """
         newest = self._reads.position
         incoming = [newest if v == self.id else self.progress[v].read_position for v in self.configuration.voters]
@@ -1593,8 +1596,8 @@ class Raft:
             self._reads.add(message.from_, message.context)
 
     def _is_quorum_with(self, peer: ReplicaId) -> bool:
-        """Returns whether this replica and `peer` together are a majority of the voters, and in a joint configuration
-        of both sets of voters.
+        """Returns whether this replica and `peer` together are a majority of the voters. In a joint configuration, they
+        must be a majority of both the old and the new voters.
         """
         both = {self.id: True, peer: True}
         return joint_vote(self.configuration.voters, self.configuration.voters_outgoing, both) is VoteResult.WON
@@ -1613,8 +1616,8 @@ class Raft:
             self._output.read_states.append(ReadState(context, message.index, message.time_ms))
 
     def _drop_reads(self) -> None:
-        """Reports all pending reads as dropped, because they can no longer be confirmed after a change of term or role,
-        or a lost state.
+        """Reports all pending reads as dropped. They cannot be confirmed once the term or role has changed, or the
+        state machine is lost.
         """
         if self._reads:
             self._output.reads_dropped.extend(self._reads.drop())
@@ -1644,8 +1647,8 @@ class Raft:
             del configurations[0]
 
     def _leave_joint(self) -> None:
-        """Appends the final configuration once the joint one is committed (thesis §4.3). A new leader does this too, at
-        its first commit, which covers the joint entry.
+        """Appends the final configuration once the joint one is committed (thesis §4.3). A new leader that inherits a
+        joint configuration does this at its first commit, which also commits the joint entry.
         """
         configuration = leave_joint(self.configuration)
         self._append_own(EntryKind.CONFIGURATION, encode_configuration(configuration), configuration)
@@ -1697,7 +1700,7 @@ class Raft:
         self._output.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
 
     def _clear_checkpoint_wanted(self, index: Index) -> None:
-        """Clears `checkpoint_wanted` if the existing checkpoint at `index` is recent enough."""
+        """Withdraws the request for a new checkpoint if the existing one, at `index`, is recent enough."""
         if index >= self.checkpoint_wanted:
             self.checkpoint_wanted = Index(0)
 

@@ -104,12 +104,12 @@ def next_fetch(
     """Returns the entries that a damaged log should fetch next and from whom, or None if no replica's offer makes it
     more up to date.
 
-    `own` is the local log after its last committed entry `committed`. `offers` lists the entries that each replica
-    holds. `floor` is the position that the local log must reach: where it ended before the damage, or where the log of
-    a replica without a state ends.
+    `committed` is the last committed entry of the local log, and `own` the entries after it. `offers` lists the entries
+    that each replica holds. `floor` is the position that the local log must reach: its own end before the damage, or
+    the log end of a replica that has lost its state.
 
-    Local entries may be the last copy. So a fetch replaces them only if it starts a chain of fetches that reaches
-    `floor`.
+    A local entry may be the only surviving copy. So a fetch overwrites local entries only if it and further fetches can
+    reach `floor`.
     """
     reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:

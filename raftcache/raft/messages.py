@@ -211,8 +211,8 @@ class ReadIndexReply(Packed, tag=10):
     context: U64
     index: Unsigned[Index]
     time_ms: U64 = 0
-    """The leader's time, by which the follower judges expiry, or 0 if the leader does not know it yet. The leader's
-    caller sets it before sending. Raft only passes it on, in `ReadState`.
+    """The leader's shard time, or 0 if it is not known yet. The follower uses it to decide which keys have expired.
+    Code outside the Raft core sets it before sending; the core only passes it on in `ReadState`.
     """
 
 

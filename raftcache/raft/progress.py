@@ -144,9 +144,9 @@ class Progress:
         response in case it was lost.
         """
         self.probe_due = False
-        """In the REPLICATE state, whether an empty append must be sent even if the window is full. It is set when a
-        follower responds to a heartbeat while acknowledgements are missing. If messages were lost, the follower rejects
-        that append.
+        """In the REPLICATE state, whether an empty append must be sent to detect lost messages, even if the window is
+        full. The follower rejects it if any were lost. The flag is set when the follower responds to a heartbeat while
+        appends are unacknowledged.
         """
         self.pending_snapshot: Index = Index(0)
         """In the SNAPSHOT state, the index of the snapshot that is being sent to the follower. Otherwise it is 0."""
@@ -173,8 +173,8 @@ class Progress:
         self.silent = False
         """Whether nothing was heard from the follower between the last two quorum checks."""
         self.lag_target: Index = Index(0)
-        """The index that the follower must reach next. It was the leader's commit index `lag_timeouts` election
-        timeouts ago.
+        """The index that the follower must reach in time, or else count as lagging. It was the leader's commit index
+        `lag_timeouts` election timeouts ago.
         """
         self.lag_timeouts = 0
         self.lagging = False
@@ -184,7 +184,9 @@ class Progress:
         self.sent_commit: Index = Index(0)
         """The commit index in the last append message sent to the follower."""
         self.read_position = 0
-        """The position (send time) of the newest round of heartbeats that the follower has echoed (thesis §6.4)."""
+        """The newest round of heartbeats that the follower has acknowledged, identified by its send time. Linearizable
+        reads use it to confirm the leadership (thesis §6.4).
+        """
 
     # --- transitions ------------------------------------------------------------------------------------------------
 
@@ -192,8 +194,9 @@ class Progress:
         """Clears `state_lost` once the follower responds but no longer asks for a snapshot. The leader calls it every
         election timeout.
 
-        A follower without a state asks once per election timeout, so one that stops asking has its state back. The flag
-        was then set by a late request, sent while the snapshot was already on its way.
+        A follower without a state asks once per election timeout, so one that stops asking has its state back.
+        `state_lost` can still be set in that case, if the follower asked again while its snapshot was already on the
+        way.
         """
         if self.state_lost and self.recent_active and not self.snapshot_requested:
             self.timeouts_without_request += 1
@@ -297,11 +300,11 @@ class Progress:
         return True
 
     def regress(self, *, rejected: Index, hint: Index) -> bool:
-        """Returns whether a rejection shows that the follower has lost entries that it acknowledged. If so, it lowers
-        the match index to `hint`.
+        """Lowers the match index to `hint` if a rejection shows that the follower has lost entries that it
+        acknowledged. Returns whether it did. `rejected` is the previous index of the rejected append.
 
-        Only a rejected *probe at `match`* shows such a loss. A duplicate of an old rejection can look the same. That
-        mistake only resends a few entries, because a smaller match index is always safe.
+        Only the rejection of a probe at `match` shows such a loss. A duplicate of an old rejection can be mistaken for
+        one. That only resends a few entries, because a smaller match index is always safe.
         """
         if self.state is not ProgressState.PROBE or rejected != self.match or self.next - 1 != rejected:
             return False
