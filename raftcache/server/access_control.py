@@ -35,9 +35,9 @@ class NodeSecrets:
     """
 
     def __init__(self, config: Config, node: Node, authorizer: Authorizer, *, supervised: bool) -> None:
-        """Writes a new admin token into the data directory, unless the node is `supervised` and inherits the hash of
-        its host's token from the supervisor. A secret whose file is unusable is reported, and the node goes on without
-        it.
+        """Writes a new admin token into the data directory. A `supervised` node instead uses its host's token, whose
+        hash it inherits from the supervisor. If a secret's file is unusable, the node reports that and runs without the
+        secret.
         """
         self._node = node
         self._authorizer = authorizer
@@ -56,8 +56,8 @@ class NodeSecrets:
         self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the secrets' hashes. Once the node is in a cluster, the bootstrap token is left out, and
-        a repeated `init` signs in by password.
+        """Gives the authorizer the hashes of the secrets that are valid now. The bootstrap token is dropped once the
+        node is in a cluster, so a repeated `init` command must sign in by password.
         """
         if self._node.cluster is not None:
             self._bootstrap_digest = ""
@@ -76,7 +76,7 @@ class LoopHashScheduler:
         self._loop.call_later(delay_ns / NS_PER_SECOND, callback)
 
     def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
-        """Runs `work` in the thread, and passes its result to `done`, or None if it fails, as it may without memory."""
+        """Runs `work` in the thread, and calls `done` with its result, or with None if it raises (say, `MemoryError`)."""
         if not self._closed:
             future = self._loop.run_in_executor(self._thread, work)
             future.add_done_callback(lambda _: done(None if future.exception() else future.result()))
@@ -114,7 +114,7 @@ class AccessControl:
         self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
 
     async def start(self) -> None:
-        """Begins to follow the cluster's users and roles, and returns when the node may open its client ports."""
+        """Starts keeping the node's users and roles up to date, and returns when the node may open its client ports."""
         self._ticker.start()
         await self.sync.catch_up()
 

@@ -59,8 +59,8 @@ class AddressBook:
     def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
         """Records a peer's address, and saves the book if the address is new or a peer has restarted.
 
-        The addresses of nodes outside `members` are dropped, or the book would only grow. Their incarnation numbers
-        stay, so that a restored copy of such a node is refused for good.
+        It drops the addresses of nodes outside `members`, to keep the book small. Their incarnation numbers stay, so
+        that such a node is still refused if it returns with an old copy of its data directory.
         """
         if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
@@ -70,7 +70,7 @@ class AddressBook:
         self._save()
 
     def on_peer_progress(self, node: NodeId) -> None:
-        """Writes a peer's last seen log position to the progress file, at once or after the file's running sync."""
+        """Writes a peer's last seen log position to the progress file. During a sync, the write is deferred."""
         if self._syncing:
             self._unwritten.add(node)
         else:

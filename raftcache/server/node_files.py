@@ -55,7 +55,9 @@ class DiskNodeFiles:
         self._wal_config = wal_config
         self._fatal = fatal
         self._base: ClusterMetadata | None = None
-        """The metadata that this process last wrote whole, if it is large enough to be worth patching."""
+        """The base of the next patch: the metadata that this process last wrote whole. None if there is none worth
+        patching.
+        """
 
     @property
     def cluster(self) -> ClusterId | None:
@@ -119,8 +121,8 @@ class DiskNodeFiles:
         return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
-        """Writes `document` behind a line with its epoch and checksum. Returns False if the disk is full; any other I/O
-        error ends the process.
+        """Writes the file `name`: a line with the epoch and a checksum, then `document`. Returns False if the disk is
+        full; any other I/O error ends the process.
         """
         path = f"{self._data.path}/{name}"
         try:
@@ -168,9 +170,11 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Returns whether this node may start over as an empty node. It may if the other nodes hold a majority of the
-    catalog's voters, or if this node's saved metadata is unreadable. Otherwise starting over would turn a transient
-    disk fault into a permanent loss.
+    """Returns whether this node may start over as an empty node.
+
+    It may if the other nodes hold a majority of the catalog's voters, or if its saved metadata is unreadable. Otherwise
+    the catalog needs this node for its quorum, and starting over would turn a transient disk fault into a permanent
+    loss.
     """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()

@@ -85,7 +85,10 @@ class NodePeerHandler:
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> IncomingSnapshot:
-        """Returns the receiver of a snapshot's bytes. Raises: `RaftCacheError` if the snapshot is not wanted."""
+        """Accepts a snapshot from a peer, and returns the object that takes its bytes.
+
+        Raises: `RaftCacheError` if the snapshot is not wanted.
+        """
         engine = self._engine
         if engine is None:
             raise NotInCluster("this node does not belong to a cluster yet")
@@ -109,7 +112,7 @@ class NodePeerHandler:
         """Handles a report from the peer `by` that this node runs on a stale copy of its data directory. It marks the
         directory as stale and ends the process, so that the node cannot vote or acknowledge anything more.
 
-        The report is ignored if this node has been connected to a majority, because then the peer runs on the copy.
+        The report is ignored if this node has been connected to a majority. Then it is the peer's data that is a copy.
         """
         boot_ids = self._data.boot_ids
         if boot_id in boot_ids.disowned:
@@ -143,12 +146,12 @@ class NodePeerHandler:
         return 2 * (with_us + 1) > len(members)
 
     def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
-        """Returns whether to refuse a peer for now, because it connects from an unknown address shortly after this node
-        has started.
+        """Returns whether to refuse a peer for now, because it may be a clone of `node`: it connects from an unknown
+        address shortly after this node has started.
 
-        Copies of all nodes, made while the cluster was down, may run elsewhere, and look exactly like the originals. So
-        peers at their known addresses get a head start. If this node's own address has changed, the whole cluster may
-        have moved, so no peer is refused.
+        A data directory that was copied while the cluster was down looks exactly like the original. So peers at their
+        known addresses get a head start. If this node's own address has changed, the whole cluster may have moved, so
+        no peer is refused.
         """
         local = self.node
         if (
@@ -163,8 +166,8 @@ class NodePeerHandler:
         return bool(known) and format_address(address) not in known
 
     def on_address_learned(self, node: NodeId, address: Address) -> None:
-        """Records the address at which a disconnected peer was found through an operator's command. If all nodes have
-        moved at once, that is the only way to find them.
+        """Records a disconnected peer's new address, which an operator's command has supplied. If all nodes change
+        their addresses at once, they can find each other in no other way.
         """
         if self.node is not None and node != self.node.node and not self.node.network.connected(node):
             self._last_dialed.pop(node, None)

@@ -83,8 +83,8 @@ must catch up first.
 """
 DRAIN_POLL_SECONDS = 0.02
 GIL_SWITCH_SECONDS = 0.0005
-"""The interpreter's switch interval: how long a thread whose fdatasync has returned waits for the GIL. CPython's
-default of 5 ms is as long as a whole batch.
+"""The interpreter's switch interval. A thread that returns from fdatasync may wait this long for the GIL. CPython's
+default of 5 ms would add as much time as a whole batch of writes takes.
 """
 GARBAGE_THRESHOLDS = (10_000, 5, 400)
 """The thresholds of Python's garbage collector. With the defaults (700, 10, 10) it takes up to a tenth of a busy node's
@@ -98,7 +98,7 @@ HEALTH_SECONDS = 0.2
 with a tick.
 """
 SWEEP_NS = 100 * NS_PER_MS
-"""How often idle LMDB states are closed. At this rate a thousand of them close their files within 15 s."""
+"""How often idle LMDB databases are closed. At this rate, a thousand replicas close their files within 15 s."""
 EXIT_SECONDS_MAX = 30
 """How long the process may take to exit after its event loop has ended, before SIGALRM kills it. It normally takes a
 tenth of a second.
@@ -113,8 +113,8 @@ ListenAddresses = Mapping[str, tuple[str, int]]
 
 
 class _LogLost(Exception):
-    """Signals that the log or the hard state is beyond repair. The data directory is marked, and starts over as a new
-    node when it is opened again.
+    """Signals that the log or Raft's hard state is beyond repair. A marker in the data directory makes the node start
+    over as a new node when the directory is next opened.
     """
 
 
@@ -144,7 +144,7 @@ class NodeProcess:
         self._stopping = asyncio.Event()
         self._draining = False
         self._opened = False
-        """Whether the log has been recovered."""
+        """Whether `Node.open` has recovered the log. Damage that is found later does not make the node start over."""
         self._disk = OsDisk()
         self._files_max = open_files.raise_limit()
         self._open_states = OpenEnvironments(open_files.open_states_max(self._files_max), map_large_blocks)

@@ -17,9 +17,9 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes while it is
     low on memory, so oversized buffers, once full, would block writes for ever.
 
-    Only settings at their default shrink. The exception is the memtable size, which always shrinks if the memtable
-    could never fill. No setting goes below what `config.validation` requires. A request in flight takes about three
-    times its size in memory.
+    Only settings that were left at their default shrink. The exception is a memtable so large that memory would run out
+    before it fills. No setting goes below what `config.validation` requires. The limit on requests in flight allows for
+    each taking about three times its size in memory.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:

@@ -65,8 +65,10 @@ def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
-    """Tells the supervisor that this node listens, calls `stop` when the supervisor exits, and lets SIGALRM kill this
-    process if its event loop stalls.
+    """Puts this node under its supervisor's control.
+
+    It reports that the node is listening, and arranges for `stop` to be called when the supervisor exits. It also
+    starts a watchdog: SIGALRM kills this process if its event loop stalls.
     """
     loop = asyncio.get_running_loop()
 
@@ -188,8 +190,8 @@ class Supervisor:
         return {node.name: node.socket_address for node in self._nodes if node.listening_since_ns is not None}
 
     async def _wait_for_starts(self) -> None:
-        """Waits until every node has started or failed once. The wait also ends after a timeout if at least one node
-        listens. Otherwise one hanging node would make systemd stop all nodes.
+        """Waits until every node has started or failed once. If at least one node is listening, it gives up on the
+        others after a timeout. Without that, one hanging node would make systemd time out the start and stop all nodes.
         """
         while True:
             with suppress(TimeoutError):
@@ -237,7 +239,9 @@ class Supervisor:
         node.first_start_ended.set()
 
     async def _run_once(self, node: _SupervisedNode, lifeline: int) -> None:
-        """Starts one process for `node`, notes when it listens, and waits for it to exit."""
+        """Starts one process for `node`, notes when it listens, and waits for it to exit. The pipe `lifeline` tells the
+        process when the supervisor has exited.
+        """
         loop = asyncio.get_running_loop()
         ours, theirs = os.pipe()
 

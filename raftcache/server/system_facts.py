@@ -46,7 +46,9 @@ class FactsCollector:
         self._certificates = certificates
 
     def on_request(self, node: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
-        """Serves `EXAMINE_NODE` without writing to disk. Raises: `Unavailable`."""
+        """Serves `EXAMINE_NODE`: returns the node's facts, and its metrics if `with_metrics` is set. It writes nothing
+        to disk. Raises: `Unavailable`.
+        """
         engine = node.require_engine()
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())

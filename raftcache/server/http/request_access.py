@@ -95,8 +95,8 @@ class RequestAccess:
         return web.json_response({"user": user, "session": self._session_login(request) is request[_LOGIN]})
 
     async def sign_in(self, request: web.Request) -> web.Response:
-        """Begins a console session with the credentials in the Authorization header, which `admit` has checked, and sets
-        its cookie. While access control is off it does nothing, because nobody has checked them.
+        """Begins a console session with the credentials in the Authorization header, and sets its cookie. It does
+        nothing while access control is off, because `admit` has then not checked the credentials.
         """
         if not request.headers.get(hdrs.AUTHORIZATION):
             return web.json_response({"error": "give the credentials in the header Authorization"}, status=400)

@@ -57,8 +57,8 @@ RESPONSE_SECONDS_MAX = 30.0
 IDLE_SECONDS_MAX = 75.0
 """How long a connection may be idle between requests. It exceeds 60 s, the longest usual scrape interval."""
 LOAD_AFTER_SECONDS = 60.0
-"""The admin port imports aiohttp and builds its pages this long after its start, if no request has come sooner. Waiting
-longer is risky, because an upgrade may replace the files under the running process.
+"""The admin port loads aiohttp and its pages at the first request, or at the latest this long after its start. A later
+import is risky, because an upgrade may have replaced the installed files by then.
 """
 
 _END_OF_HEAD = b"\r\n\r\n"
@@ -101,7 +101,7 @@ class AdminHttpServer:
         """
         self._loop = asyncio.get_running_loop()
         self.turns = SharedBudget(SystemClock(), self._loop.call_soon, budget_ns=0)
-        """The queue of work for requests. Its time budget is 0, so it runs one entry in each event-loop iteration."""
+        """The queue in which requests wait to run. Its time budget is 0, so only one runs per event-loop iteration."""
         self.connections: dict[HttpConnection, None] = {}
         """The open connections, least recently used first."""
         self._anonymous: FairQueue[HttpConnection] = FairQueue()
@@ -201,8 +201,8 @@ class AdminHttpServer:
         self._anonymous.discard(connection)
 
     async def wait_for_turn(self) -> None:
-        """Waits for an event-loop iteration in which no other request begins. Handlers call it after a wait that many
-        requests may share, so that those requests do not all resume at once.
+        """Waits for an event-loop iteration in which no other request begins. When many requests wait for the same
+        event, their handlers call this afterwards, so that they resume one by one.
         """
         turn = asyncio.Event()
         self.turns.defer(turn.set)
@@ -220,11 +220,13 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, server: AdminHttpServer, *, from_supervisor: bool = False) -> None:
         self.server = server
         self.from_supervisor = from_supervisor
-        """Whether the client is the supervisor, which is trusted to state the real client's address and names."""
+        """Whether the client is the supervisor process. It relays requests, and is trusted to state the real client's
+        address and the names in its certificate.
+        """
         self.host = ""
-        """The client's remote host, or "" for the supervisor."""
+        """The client's remote host, or "" if the client is this node's supervisor process."""
         self.signed_in = False
-        """Whether a request of this connection has had the right to monitor the cluster."""
+        """Whether the client has shown, in any request on this connection, that it may monitor the cluster."""
         self.last_login: tuple[object, Login] | None = None
         """The credentials of the last request and their `Login`, so that a client signs in once for each connection."""
         self._transport: asyncio.Transport
@@ -236,7 +238,7 @@ class HttpConnection(asyncio.Protocol):
         self._busy = False
         """Whether a request of this connection is queued behind those of other connections, or is being answered."""
         self._idle = False
-        """Whether a response was sent, and no byte of the next request has been looked at."""
+        """Whether the connection is between two requests: a response was sent, and the next request has not begun."""
         self._writing_paused = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -293,7 +295,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport.abort()
 
     def on_signed_in(self) -> None:
-        """Protects this open connection from being displaced by those that have not signed in."""
+        """Marks the connection as signed in, so that a flood of anonymous connections cannot displace it."""
         self.signed_in = True
         self.server.mark_used(self)
 

@@ -32,7 +32,7 @@ RESPONSE_SECONDS_MAX = 4.0
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 PagesByNode = Mapping[str, str]
-"""The body of one page from each node; empty if the node did not respond."""
+"""Each node's response body for one HTTP path, such as /metrics. It is empty if the node did not respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,9 @@ class _SupervisorPages:
         self._listening = listening
 
     async def show_readiness(self, request: web.Request) -> web.Response:
-        """Responds with the readiness of the host, and with that of each node if the caller may monitor the cluster."""
+        """Responds with whether the supervised nodes are ready as a whole. A caller who may monitor the cluster also
+        gets the details of each node.
+        """
         responses = await self._ask_nodes(request, "/readyz")
         checks = host_checks({name: responses[name].text if name in responses else "" for name in self._nodes})
         status, text = readiness_report(checks, reasons=_may_monitor(responses), verbose=True)
@@ -143,8 +145,8 @@ def _may_monitor(responses: Mapping[str, _NodeResponse]) -> bool:
 
 
 def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
-    """Returns one readiness check for each node, from the body of its /readyz. A node outside the cluster passes its
-    check as long as another node is ready, because it gets no clients.
+    """Returns one readiness check for each node, from the body of its /readyz. A node that is no member of the cluster
+    gets no clients, so it passes as long as another node is ready.
     """
     any_ready = "ready\n" in texts.values()
     checks = []

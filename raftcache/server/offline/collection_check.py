@@ -32,8 +32,8 @@ from raftcache.statemachine.tables.pages import PageDeleter
 
 
 def check_collections(table: KeyTable) -> list[bytes]:
-    """Marks each page in `table` that no intact collection uses as garbage. Returns the keys of the collections that
-    are not intact, each with the prefix of its namespace. The caller must delete them.
+    """Returns the keys of the damaged collections in `table`, each with the prefix of its namespace. The caller must
+    delete these keys. All pages that belong to no intact collection are marked as garbage.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """

@@ -154,7 +154,9 @@ class _PartialReplay:
         self._skipped_stamps: set[tuple[int, int]] = set()
         """The session and sequence number of each command that was not executed. Its retries are uncertain too."""
         self._exhausted = {number for number, stats in machine.namespaces.stats.items() if stats.exhausted}
-        """The namespaces in which a leader has found nothing to evict, so that they may have refused writes."""
+        """The namespaces in which a leader has found nothing left to evict. A write to one of them is uncertain,
+        because the replicas may have refused it for lack of quota.
+        """
         self._term = machine.applied_term
         self._proposed_ms, self._time_of_day, self._namespaces_epoch = 0, (0, 0), 0
 
@@ -165,7 +167,7 @@ class _PartialReplay:
         self._execute([])
 
     def apply(self, entry: LogEntry) -> None:
-        """Replays the commands of `entry`, until one closes the shard."""
+        """Replays the commands of `entry`. Once a split has closed the shard, all further commands are ignored."""
         self.set_clock(entry.data, entry.term)
         parts = decode_batch(entry.data)[1]
         commands = [each for part in parts for each in (part.commands() if isinstance(part, PutRun) else [part])]
@@ -240,7 +242,9 @@ class _PartialReplay:
         return _is_plain_put(operation) or (_depends_only_on_its_key(operation) and self._is_known(written[0]))
 
     def _is_known(self, key: bytes) -> bool:
-        """Returns whether the state has the true value of the stored `key`, or its true absence."""
+        """Returns whether the state is sure to agree with the replicas on the stored `key`: on its value, or on its
+        absence.
+        """
         if key in self._rewritten:
             return True
         name = key[DATA_PREFIX_BYTES:]
@@ -251,7 +255,9 @@ class _PartialReplay:
         )
 
     def _is_trusted(self, stamp: SessionStamp | None) -> bool:
-        """Returns whether a command with this `stamp` would be deduplicated as it was on the replicas."""
+        """Returns whether the session table can be trusted to tell if the command with this `stamp` is a retry. It
+        cannot if the session is lost, or if the replay has skipped a command with the same stamp.
+        """
         if stamp is None:
             return True
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
@@ -283,8 +289,9 @@ def _whole_key(record_key: bytes, record: bytes) -> bytes:
 
 
 def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
-    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have expired. A
-    long key is returned whole; it is looked up in `table` if the operation has only its shortened form.
+    """Returns the stored keys that `operation` may change, except for leases, leased keys and expired keys.
+
+    An `Evict` names long keys in their shortened form. Their full form is looked up in `table` and returned.
     """
     if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage)):
         return []

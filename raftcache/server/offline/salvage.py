@@ -66,8 +66,8 @@ from raftcache.storage.lmdb.records import LmdbRecords
 COMMIT_EVERY_BYTES = 32 << 20
 """The most bytes of salvaged records that are held in memory before they are committed to the new database."""
 COMBINATIONS_MAX = 20_000
-"""The most combinations of candidate records that are compared with one slot's stored sum of checksums. Trying so many
-takes 10 ms, and the chance of a false match is 1 in 10^15.
+"""Bounds the search for a slot's missing records, which tries combinations of candidates until their checksums add up
+to the missing sum. This many tries take 10 ms, and the chance of a false match is 1 in 10^15.
 """
 UNLISTED_SLOTS = -1
 """A stand-in slot number for all slots whose stored key counts and checksum sums are lost. They are checked together
@@ -100,7 +100,7 @@ class KeyLoss:
 
 @dataclass(slots=True)
 class SalvagedState:
-    """Describes the data missing from a salvaged checkpoint, which decides which log commands can be replayed."""
+    """What a salvaged checkpoint lacks. This decides which commands of the log can be replayed on it."""
 
     loss: KeyLoss
     exact: bool = True
@@ -154,8 +154,8 @@ class _CheckpointSalvage:
         self._uncommitted_bytes = 0
         self._gaps: list[KeyGap] = []
         self._lacks_namespaces = False
-        """Whether damage may have hidden the record that lists the shard's namespaces. Its absence alone proves
-        nothing, because an intact state may lack it too.
+        """Whether the record that lists the shard's namespaces may be lost to damage. A missing record does not prove
+        that, because some intact states have none.
         """
         self._found = StateHash()
         """The number of copied keys in each slot, and the sum of their checksums."""
@@ -207,7 +207,9 @@ class _CheckpointSalvage:
         return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
 
     def delete_outdated_slots(self) -> None:
-        """Deletes the keys of the slots that do not add up, unless damage could explain every mismatch."""
+        """Deletes all keys of each slot that does not add up, because some of its records may be outdated. Nothing is
+        deleted if records lost to damage could explain every mismatch.
+        """
         deficits = self.deficits()
         if not deficits or (self._key_gaps() and all(map(_is_possible, deficits.values()))):
             return
@@ -218,7 +220,9 @@ class _CheckpointSalvage:
         self._delete_where(lambda key, _: self._group(slot_of_record(key)) in deficits)
 
     def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
-        """Adds the records from `sources` that make a slot add up exactly. Each source is read up to twice."""
+        """Recovers missing records from `sources`. A set of records is accepted only if it completes a slot's key count
+        and checksum sum exactly, which proves that they are current. Each source is read up to twice.
+        """
         deficits = self.deficits()
 
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
@@ -321,7 +325,9 @@ class _CheckpointSalvage:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns `slot` if its expected key count and checksum sum are known, and otherwise `UNLISTED_SLOTS`."""
+        """Returns the key in `_expected` against which `slot` is checked: the slot itself, or `UNLISTED_SLOTS` if its
+        own key count and checksum sum are unknown.
+        """
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:
@@ -329,7 +335,7 @@ class _CheckpointSalvage:
         return [gap for gap in self._gaps if gap[0] < table_end(TABLE_DATA)]
 
     def _is_missing(self, key: bytes) -> bool:
-        """Returns whether the copy has no record under `key`, although damage may have hidden one there."""
+        """Returns whether a record under `key` may be lost: the key lies in a damaged range, and the copy lacks it."""
         at = bisect_left(self._gaps, key, key=lambda gap: gap[0]) - 1
         before = self._gaps[at][1] if at >= 0 else b""
         return (before is None or key < before) and self._records.get(key) is None
@@ -364,10 +370,10 @@ def is_leased(key: bytes, record: bytes) -> bool:
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:
-    """Writes substitutes for a shard's lost session limits and namespaces to `records`, taken from the cluster's
-    `metadata`.
+    """Rebuilds a shard's lost session limits and namespaces from the cluster's `metadata`, and writes them to
+    `records`. The wall-clock time is stored as unknown.
 
-    A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
+    `is_first` means the initial state of a new shard, which has no namespaces yet.
     """
     namespaces = metadata.namespaces
     SessionLimits.of(session_limits_of(metadata.session_limits)).store(records)
@@ -391,8 +397,8 @@ def _is_possible(deficit: tuple[int, int]) -> bool:
 
 
 def _subset_with_sum(checksums: set[int], count: int, total: int) -> set[int]:
-    """Returns `count` of the `checksums` that add up to `total`. Returns an empty set if `COMBINATIONS_MAX` attempts
-    find no match.
+    """Returns a subset of `checksums` that has `count` elements and the sum `total`. Returns an empty set if
+    `COMBINATIONS_MAX` attempts find none.
     """
     surplus, ordered = len(checksums) - count, sorted(checksums)
     if surplus < 0:

@@ -39,8 +39,8 @@ class SlotClaims:
         return ranges_of(self._free.intersection(_slots_in(ranges)))
 
     def claim(self, ownership: SlotOwnership, *, is_complete: bool) -> SlotRanges:
-        """Claims and returns the shard's present or former slots that no newer shard has claimed. `is_complete` says
-        that the shard is proven to have all its committed entries.
+        """Claims and returns the slots to recover from this shard: those in `ownership` that no newer shard has
+        claimed. `is_complete` says that the shard is proven to have all its committed entries.
         """
         if ownership.phase is ShardPhase.FILLING and is_complete:
             self._never_opened.add(ownership.shard)
@@ -49,8 +49,9 @@ class SlotClaims:
         return ranges
 
     def outdated(self, ownership: SlotOwnership, supplied: SlotRanges) -> SlotRanges:
-        """Returns the slots in `supplied` that may lack recent writes, because a split moved them to a child that is
-        lost. `supplied` are the slots that are recovered from the shard of `ownership`.
+        """Returns the slots in `supplied` that may lack recent writes. `supplied` are the slots recovered from the
+        shard that `ownership` describes. If that shard was split and a child is lost, the writes to that child are
+        missing.
         """
         if ownership.phase is ShardPhase.CLOSED:
             ((lo, hi),), first, at = ownership.ranges, ownership.split, ownership.split_at

@@ -118,9 +118,10 @@ class StoppedNode:
                 )
 
     def _state_files(self, replica: ReplicaId) -> list[StateFile]:
-        """Returns the checkpoint that a replica's manifest names, which is not verified yet.
+        """Returns the stored states from which a replica might be recovered, without verifying them.
 
-        If both copies of the manifest are lost, it searches the replica's LMDB files for complete commits instead.
+        Normally there is one: the checkpoint that the manifest names. If both copies of the manifest are lost, it
+        searches the replica's LMDB files for complete commits instead.
 
         Raises: `ConfigError` if another kind of machine wrote the file; `OSError`.
         """
@@ -138,7 +139,7 @@ class StoppedNode:
 def search_states(path: str) -> list[StateFile]:
     """Searches the LMDB file at `path`, and returns the newest commits that held a complete state.
 
-    The search ignores LMDB's meta pages. They name only the last two commits, which usually mix old and new records.
+    The search ignores LMDB's meta pages. They name only the last two commits, which usually hold a half-written state.
     """
     with closing(DamagedFile(path)) as file:
         found = [(AppliedState.decode(record), root) for root, record in file.roots_with(STATE_KEY)]

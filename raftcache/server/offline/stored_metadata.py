@@ -13,8 +13,9 @@ from raftcache.statemachine.operations import Get, GetResult, Scan, ScanResult
 
 
 def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata:
-    """Returns the newest metadata that can be rebuilt from the `catalog` and from `known`, such as a node's saved
-    version. Raises: `Corruption`; `UnsupportedVersion`.
+    """Returns the newest cluster metadata that can be rebuilt from the records of the `catalog` and from `known`.
+    `known` is a version from elsewhere, such as the one that a node has saved. Raises: `Corruption`;
+    `UnsupportedVersion`.
     """
     machine, store = StateMachine(catalog, LimitsSection()), DocumentStore(METADATA_KEY)
 

@@ -80,8 +80,8 @@ class RecoveredShard:
     lost: KeyLoss = field(default_factory=KeyLoss)
     """The keys that are missing because no survivor's state is intact."""
     refused: str = ""
-    """Usually empty. If the shard was recovered from a state that its node had rejected, this is the node's reason, and
-    the recovered values may be wrong.
+    """Why a node had rejected the state that this recovery uses, or "" (the usual case). If set, the recovered values
+    may be wrong.
     """
     slots: SlotRanges = ()
     """The slots that are recovered from this shard. If it was split and one child survives, the child's slots are left
@@ -144,7 +144,9 @@ class UnsafeRecovery:
         """
 
     def _read_catalog(self) -> list[str]:
-        """Updates `metadata` from the catalog. Returns the directories whose nodes may have known a newer version."""
+        """Rebuilds the catalog, and updates `metadata` from it. Returns the data directories whose own copy of the
+        metadata is damaged and may have been newer.
+        """
         uninformed = [survivor.path for survivor in self._survivors if not survivor.has_whole_metadata]
         found = [remains for survivor in self._survivors for remains in survivor.replicas(self.metadata)]
         replicas = [remains for remains in found if remains.shard == CATALOG_SHARD]
@@ -201,10 +203,12 @@ class UnsafeRecovery:
         return sorted(findings, key=lambda finding: finding.shard)
 
     def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
-        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested. The slot
-        ownership in the records is narrowed to the slots recovered from this shard, so a restore skips all other keys.
+        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested.
 
-        Raises: `Corruption` if a result differs from `agreed`, the trial that the operator has confirmed.
+        `agreed` has the outcomes of the trial run (`assess_shards`) that the operator has confirmed. Each yielded shard
+        owns only the slots recovered from it, so a restore skips its other keys.
+
+        Raises: `Corruption` if a result differs from the trial's.
         """
         for expected in [finding for finding in agreed if finding.slots]:
             with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata) as (finding, records):
@@ -318,8 +322,10 @@ def _entry_with_time(pieces: list[ReplicaLog], index: Index) -> LogEntry | None:
 
 
 def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[SurvivingReplica]) -> str:
-    """Describes the writes that a shard may lack after a recovery up to the term and index `reached`, or returns "" if
-    it is complete. An empty `configuration` means that the voters are unknown.
+    """Describes the writes that a recovered shard may lack, or returns "" if it lacks none.
+
+    `reached` is the (term, index) of the last recovered entry. `configuration` is the shard's encoded Raft membership,
+    or empty if unknown.
     """
     index = reached[1]
     # Of two copies of one replica, the one that was further speaks for it.

@@ -176,9 +176,9 @@ class DataDirectoryCheck:
         return report
 
     def _check_state(self, directory: str) -> Checkpoint | None:
-        """Checks all pages and records of the checkpoint of the replica in `directory`, as a start does.
+        """Checks all pages and records of the replica's checkpoint in `directory`, as a starting node does.
 
-        Returns the description of that checkpoint, or None if it is missing, damaged or refused.
+        Returns the checkpoint's description, or None if it is missing, damaged, or marked as refused by the node.
         """
         manifest = self._check_manifest(directory)
         if manifest is None:

@@ -30,8 +30,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftcache.errors import ConfigError
 
 AUTHORITY_NAME = "raftcache development authority"
-"""The common name of the certificate authority that `raftcache certs` creates. A node lets this authority sign for both
-clients and peers, because its client certificates are never valid on the peer port.
+"""The common name of the certificate authority that `raftcache certs` creates. A node may trust this one authority for
+both clients and peers. That is safe because its client certificates are never valid on the peer port.
 """
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397

@@ -22,8 +22,8 @@ from typing import NamedTuple
 from raftcache.clock import NS_PER_SECOND, Clock
 
 RESERVE_BYTES_MAX = 512 << 20
-"""The largest memory reserve: twice the default of `limits.in_flight_bytes_max`, for the requests that were accepted
-before the node began to refuse writes.
+"""The most memory that a node keeps in reserve by refusing writes. The reserve lets it finish the requests that it has
+already accepted, so this is twice the default of `limits.in_flight_bytes_max`.
 """
 
 

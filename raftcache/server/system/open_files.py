@@ -11,9 +11,9 @@ import resource
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE
 
 PEER_AND_ADMIN_FILES_MAX = 384
-"""The file descriptors that are reserved for connections at their limits: 128 for other nodes, 64 for probes, and 192
-for TLS on three ports. TLS needs two for each of 72 handshakes in progress, and 48 for connections that wait for a
-handshake.
+"""The number of file descriptors that are reserved for peer, probe and TLS connections: 128 for other nodes, 64 for
+probes, and 192 for TLS on three ports. TLS needs two for each of 72 handshakes in progress, and 48 for connections that
+wait for a handshake.
 """
 LINK_SHARE = 16
 """The links between nodes get `1 / LINK_SHARE` of the file descriptors that are free after recovery."""
@@ -45,7 +45,9 @@ def open_states_max(limit: int) -> int:
 
 
 def for_clients(limit: int) -> int:
-    """Returns the lowest file descriptor that client connections may not use. `limit` is the limit on open files."""
+    """Returns the bound below which the file descriptors of client connections must stay. The descriptors from there up
+    to `limit`, the limit on open files, are reserved for peers, the admin port and storage.
+    """
     # The kernel returns the lowest free number, which tells how many are in use.
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)

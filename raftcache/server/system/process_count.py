@@ -44,7 +44,7 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
 
 
 def require_all_members(data_dir: str, count: int) -> None:
-    """Raises `ConfigError` if `count` processes would leave out a node in `data_dir` that has joined a cluster."""
+    """Checks that `count` processes suffice to run every cluster member in `data_dir`. Raises: `ConfigError`."""
     if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
         raise ConfigError(

@@ -40,7 +40,7 @@ def tls_files(tls: TlsSection) -> dict[str, TlsFiles]:
 def load_node_tls(tls: TlsSection) -> NodeTls:
     """Checks and loads all configured certificates and keys.
 
-    Raises: `ConfigError` if a file is unusable, or if clients' certificates could open the peer port.
+    Raises: `ConfigError` if a file is unusable, or if the peer port would accept a client's certificate.
     """
     files = tls_files(tls)
     if not files:

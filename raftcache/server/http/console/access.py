@@ -59,7 +59,9 @@ class ConsoleAccess:
         return self._allows_key_names(request)
 
     def shows_requests_of(self, request: web.Request, user_id: int) -> bool:
-        """Returns whether the caller may see the keys in a user's slow requests, and the names of its clients."""
+        """Returns whether the caller may see the client names of the user `user_id`, and that user's keys in slow
+        requests.
+        """
         permissions = self._access.permissions(request)
         if permissions is None or not (permissions.all_keys or permissions.user_id == user_id):
             return False

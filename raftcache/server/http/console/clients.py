@@ -103,8 +103,10 @@ def _first_key(redis: RedisServer, arguments: list[bytes]) -> bytes:
 
 
 async def fetch_clients(node: Node) -> Document:
-    """Returns the document of /api/v1/clients, from all nodes that respond. Its keys and client names are bytes, which
-    JSON cannot encode, so it must pass `without_private` before anybody sees it.
+    """Returns the document of /api/v1/clients, from all nodes that respond.
+
+    The caller must filter it with `without_private` before showing it. Until then, the requests' keys and the clients'
+    names are bytes, which JSON cannot encode.
 
     Raises: `Unavailable` if the node belongs to no cluster.
     """

@@ -30,7 +30,9 @@ async def fetch_cluster(node: Node) -> Document:
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
-    """Returns the cluster's nodes, shards, problems and notices as the web console's JSON document."""
+    """Returns the cluster's nodes, shards, problems and notices as the web console's JSON document. `realm`, the
+    setting `node.realm`, affects only the cluster id shown.
+    """
     return {
         "cluster": str(cluster_id_in_realm(info.cluster, realm)),
         "healthy": info.healthy,

@@ -26,10 +26,10 @@ from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 
 READ_BYTES_MAX = 1 << 20
-"""One request stops reading values or pages once they have this many bytes, which takes about a millisecond."""
+"""A request stops after reading this many bytes of values or pages, which takes about a millisecond."""
 VALUE_BYTES_MAX = 16 << 10
-"""A response ends once it holds this many bytes of a value or of a collection's elements. Escaping so many bytes takes
-a few milliseconds.
+"""A preview stops once it holds this many bytes of a value or of a collection's elements. Escaping them for display
+takes a few milliseconds.
 """
 ELEMENTS_MAX = 50
 """The most elements of a collection in one response."""
@@ -82,11 +82,11 @@ class PreviewRequest(Struct):
 
 
 class ValuePreview(Struct):
-    """A part of a key's value as text: `value` for a plain one, and `elements` for a collection."""
+    """A part of a key's value, as text. A plain value is in `value`, and a collection is in `elements`."""
 
     summary: KeySummary
     end: int
-    """The number of the first byte or element after this part."""
+    """The offset at which the next part begins, in bytes or in elements."""
     value: str | None = None
     elements: list[tuple[str, str]] | None = None
     """A (label, content) pair for each element. The label is a hash's field, a sorted set's score or a stream's id, and
@@ -143,7 +143,7 @@ class KeyReader:
         return ValuePreview(summary, offset + len(elements), elements=elements)
 
     def _scan(self, shard: ShardId, scan: Scan) -> tuple[LeaderReader, ScanResult]:
-        """Runs `scan` on this node's leader of `shard`, and returns the reader that it has used and the result.
+        """Runs `scan` on the local replica of `shard`. Returns the reader that ran it, and the result.
 
         Raises: `Unavailable` if the node does not lead the shard or is in the middle of applying a command.
         """

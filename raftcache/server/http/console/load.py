@@ -96,8 +96,8 @@ class LoadRecorder:
         node.env.rpc.serve(NODE_LOAD, self._report)
 
     def end_window(self) -> None:
-        """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
-        paused, the mean is recorded for every window that the pause covered.
+        """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If a pause of the process
+        has skipped windows, each of them gets the mean load since the last call.
         """
         now_ns, cpu_ns = self._node.clock.monotonic_ns(), self._node.env.cpu_ns()
         seconds = (now_ns - self._began_ns) / NS_PER_SECOND

@@ -108,7 +108,9 @@ class WebConsole:
     async def _browse(
         self, read: Callable[[web.Request, str], Awaitable[Document | None]], request: web.Request
     ) -> web.Response:
-        """Responds with the key browser's document that `read` returns for the request and its namespace."""
+        """Serves a request of the key browser: calls `read(request, namespace)`, and responds with the result as JSON,
+        or with 404 if it is None.
+        """
         self._rules.require_key_browser(request)
         try:
             document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAMESPACE_NAME_BYTES_MAX + 1])
@@ -169,7 +171,7 @@ class CachedDocument:
             self._task.cancel()
 
     async def _build(self) -> tuple[int, Document]:
-        """Builds the document, and returns it with its HTTP status. The cache time starts when it ends."""
+        """Builds the document, and returns `(HTTP status, document)`. `CACHE_NS` counts from the end of the build."""
         try:
             return 200, await self._make()
         except RaftCacheError as error:
