@@ -20,7 +20,7 @@ from raftcache.telemetry.tracing import Span
 
 
 class Consistency(IntEnum):
-    """How recent the data must be that a read returns."""
+    """How fresh the data returned by a read must be."""
 
     LINEARIZABLE = 0
     """The read sees every write that was acknowledged before it began. This is the default. This node's replica serves
@@ -78,22 +78,22 @@ class Request:
     """
     consistency: Consistency = Consistency.LINEARIZABLE
     local_only: bool = False
-    """If true, a replica of this node serves the request or it is refused; it is never forwarded. This is set for
-    requests that another node forwarded, and for the node's own.
+    """If true, the request is never forwarded: a replica of this node serves it, or it is refused. This is set for
+    requests that another node forwarded, and for this node's internal requests.
     """
     ordered: bool = False
     """Whether the request belongs to a stream whose order matters. The node then never retries it, because a later
     request could overtake the retry.
     """
     response_budget: ResponseBudget | None = None
-    """The byte budget of the response, if another node forwarded the request. A read that finds the budget spent is not
-    done, and that node sends it again.
+    """The byte budget of the response, if another node forwarded the request. Once it is spent, further reads are
+    skipped, and the forwarding node sends them again.
     """
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
     namespaces_epoch: int = ANY_EPOCH
-    """The epoch of the namespace list in which the operation's namespace was looked up. If it is not set, the router
-    fills in the node's current epoch. So a write that may wait between lookup and submission must set it.
+    """The epoch of the namespace list in which the operation's namespace was looked up. It defaults to the node's epoch
+    at submission. A write that waits between lookup and submission must set it, because the list may change meanwhile.
     """
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the forwarding node's. It is empty if there is none."""
@@ -108,9 +108,10 @@ class Request:
     caller gets the error.
     """
     shard_time_ms: int = 0
-    """The shard time at which a read checks keys for expiry, or 0 if it is not fixed yet. A follower uses the time that
-    the leader sent with the read index. A leader fixes the time when it defers the read until a log entry is applied;
-    otherwise the read could be deferred again and again.
+    """The shard time at which a read checks keys for expiry, or 0 if it is not chosen yet.
+
+    A follower uses the time that the leader sent with the read index. A leader chooses the time when it first makes the
+    read wait for a log entry. With a newer time at each attempt, the read might have to wait again and again.
     """
     replica: ReplicaId = NO_REPLICA
     """The replica on this node in whose queues the request waits, or `NO_REPLICA`."""

@@ -17,23 +17,24 @@ class EngineSettings:
     storage: StorageSection = field(default_factory=StorageSection)
     limits: LimitsSection = field(default_factory=LimitsSection)
     apply_bytes_per_turn: int = 8 << 20
-    """The work that all replicas together may spend on applying entries in one event-loop iteration, in the unit of
-    `KeyTable.work_bytes`. It bounds what one iteration adds to the memtables, the watch history and the replies.
+    """The budget of all replicas for applying entries in one event-loop iteration, in bytes read or written
+    (`KeyTable.work_bytes`). It bounds what one iteration adds to the memtables, the watch history and the replies.
     """
     read_rounds_in_flight_max: int = 1
     """The most read-index rounds that one leader has in flight. Reads that arrive during a round join the next one.
     With more rounds each carries fewer reads, which was measured to be slower at 64 and 256 outstanding reads.
     """
     watch_cursors_max: int = 200_000
-    """The maximum number of watch cursors on a node. A watcher of one key has one cursor, and any other has one for
-    each shard, so this allows 10,000 prefixes over 16 shards."""
+    """The most watch cursors on a node. A watch of one key needs one cursor, and a wider watch needs one per shard. So
+    this allows 10,000 prefix watches over 16 shards.
+    """
     retained_bytes_min: int = 32 << 20
-    """A replica takes a new checkpoint once the previous checkpoint keeps too many bytes from being reused. The
-    threshold is an eighth of the state's size, but at least this value.
+    """The lower bound on the retained bytes that trigger a new checkpoint. Retained bytes are pages that only the
+    previous checkpoint still needs. The trigger is this value or an eighth of the state's size, whichever is larger.
     """
     split_batch_bytes: int = 128 << 10
-    """The cost (see `SplitCopyTracker`) of the records that a split copies in one batch: some 120 small ones. Requests
-    of all shards wait behind a batch, so a larger one raises their p99.
+    """The size of one batch of a split copy, counting a fixed overhead per record: about 120 small records. A batch
+    delays the requests of all shards on its node, so a larger one raises their p99.
     """
     push_commits: bool = False
     """Whether a leader sends a message just to announce a new commit index; see `RaftConfig.push_commits`. With 16 busy

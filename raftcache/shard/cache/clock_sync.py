@@ -42,8 +42,8 @@ CLOCKS_AGREE_MS: Final = 1_000
 voters.
 """
 ESTIMATES_AGREE_MS: Final = 100
-"""How far a voter's estimate of the shard time may drift while the shard is quiesced. Each correction takes a log
-entry: two an hour if the clock rates differ by 50 ppm.
+"""How far a voter's estimate of the shard time may drift from the leader's before the leader corrects it. Estimates
+drift while the shard is quiesced. Each correction takes a log entry: two an hour if the clock rates differ by 50 ppm.
 """
 
 
@@ -62,9 +62,13 @@ class ClockPoll:
     estimates_ms: list[int] = field(default_factory=list)
     """The shard time as estimated by each voter whose log has reached the leader's term."""
     counted_ms: list[int] = field(default_factory=list)
-    """The shard time as measured by each voter that has been running since it last got the time from a leader."""
+    """The shard time as each voter has counted it: the last time that it got from a leader, plus the time elapsed
+    since. Voters that have restarted in between are left out.
+    """
     has_continuous_estimate: bool = False
-    """Whether a voter in `counted_ms` has also missed no entry, so that its estimate includes all elapsed time."""
+    """Whether some voter has tracked the shard time without a gap: it has neither restarted nor missed an entry. A new
+    leader then need not work out the length of an outage from the wall clocks.
+    """
     done: bool = False
 
 
@@ -173,8 +177,8 @@ class ClockSync:
         """Finishes the poll if a majority has responded: sets the leader's time of day and, in a new term, the shard
         time.
 
-        With `wait_for_all` it also waits for the other voters, unless the wall clocks agree and this replica has got
-        the shard time from a leader since it started.
+        With `wait_for_all`, it waits for the remaining voters too if the time is in doubt. That is the case if the wall
+        clocks disagree, or if no leader has told this replica the shard time since it started.
         """
         walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.clock, self._clock.monotonic_ns()
         if 2 * len(walls_ms) <= len(replica.raft.configuration.voters):

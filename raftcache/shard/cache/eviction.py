@@ -42,18 +42,18 @@ write less than this during one round of eviction, unless their writes fill whol
 VICTIMS_MAX: Final = 2048
 """The most keys that one `Evict` command names. With the longest stored keys, the command is a megabyte."""
 VICTIMS_BYTES_MAX: Final = 4 << 20
-"""The most record bytes that one `Evict` removes. Each victim's record is read and verified."""
+"""The most record bytes that one `Evict` removes. They cost time, because each record is read and verified."""
 VICTIMS_MIN: Final = 32
-"""The fewest excess keys that are evicted without waiting for the next tick. If 1 % of the shard's quota share is
-fewer, that is enough. Keys are batched because an `Evict` command itself costs as much as evicting several.
+"""A shard evicts without waiting for the next tick once it exceeds its quota share by this many keys, or by 1 % if that
+is less. Keys are batched because an `Evict` command itself costs as much as evicting several.
 """
 BACKLOG_VICTIMS: Final = 128
-"""How many keys one `Evict` may remove to reduce an old excess, on top of those that offset new growth. Evicting this
-many takes each replica a millisecond.
+"""One `Evict` removes as many keys as were newly added, plus up to this many to work off an older excess over the
+quota. Evicting this many takes each replica a millisecond.
 """
 LEARNED_PER_VICTIM: Final = 4
-"""While an eviction order is warming up, it must load this many keys for each key that is evicted. If writes stall, the
-next tick ignores this limit, because the replica that supplies the order may be slow or gone.
+"""While an eviction policy is still loading the order of its keys, one key may be evicted for this many loaded ones. If
+writes stall, the next tick ignores this limit, because the replica that supplies the order may be slow or gone.
 """
 
 
@@ -65,8 +65,8 @@ class EvictionProgress:
 
     term: Term
     base_keys: int = UNLIMITED
-    """The baseline for measuring growth in keys. It is the share or, while the share is exceeded, the lowest usage
-    seen.
+    """Eviction has fallen behind if the number of keys grows more than `SLACK_KEYS` above this baseline. It equals the
+    share or, while the share is exceeded, the lowest number of keys seen in that time.
     """
     base_bytes: int = UNLIMITED
     """Like `base_keys`, but in bytes."""
@@ -74,8 +74,8 @@ class EvictionProgress:
     failed: bool = False
     """Whether the last `Evict` failed. The next one then waits for a tick, to avoid a busy loop."""
     evict_again: bool = False
-    """Whether the next `Evict` is due without waiting for a write or a tick: the last one did not cover the excess, or
-    no writes are queued.
+    """Whether to propose the next `Evict` without waiting for a client write or a tick. That is so if the last one left
+    the namespace over its share, or if no write was queued.
     """
     awaits_caches: bool = False
     """Whether all keys last chosen for eviction were in client caches. If so, eviction waits for the next tick."""
@@ -131,7 +131,8 @@ class Evictor:
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
-        """Proposes a leader's due evictions ahead of its queued client writes, and stalls or releases those writes.
+        """Proposes the evictions that a leader's shard needs, ahead of its queued client writes. It stalls those writes
+        while eviction falls behind.
 
         An eviction of only a few keys usually waits to share a log entry with a client write; with `at_once` it does
         not.
@@ -196,7 +197,7 @@ class Evictor:
         return behind
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
-        """Returns those of `victims` that no client has cached, and recalls the others for a later eviction."""
+        """Returns the `victims` that no client has cached. It recalls the others, so that they can be evicted later."""
         leader = self._caches.leader_of(replica)
         if leader is None:
             return victims

@@ -61,9 +61,9 @@ class WarmupTask:
     sources: list[tuple[ReplicaId, NodeId]]
     """The replicas, with their nodes, from which the order may still be copied. The first one is being used."""
     received: deque[tuple[bytes, int]]
-    """The keys received from a source, with their `EvictionPolicy.score`, that are not yet looked up here."""
+    """The keys from another replica that wait to be added to the eviction order, with their `EvictionPolicy.score`."""
     has_first_page: bool = False
-    """Whether the first source has already sent a page of keys."""
+    """Whether the replica that is being asked, `sources[0]`, has already sent a page of keys."""
     next_key: bytes = b""
     """The stored key at which the scan of the stored records continues."""
 

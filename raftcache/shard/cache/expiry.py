@@ -45,8 +45,8 @@ restarted replicas the shard time, and records any adjustment of the wall clock.
 such a restart or adjustment, or when a voter's clock has drifted (`clock_sync`).
 """
 TIME_OF_DAY_AHEAD_MS_MAX: Final = 1_000
-"""How far the time of day in a quiesced shard's log may be ahead of the wall clocks. After an outage, keys expire that
-much later.
+"""How far the wall-clock time that a quiesced shard's log implies may be ahead of the real one, before a new entry
+corrects it. The length of an outage is measured from that time, so keys may expire this much late after one.
 """
 
 
@@ -55,7 +55,9 @@ class ExpiryProgress:
     """The progress of removing expired keys in one shard that this node leads."""
 
     added: int
-    """The value of `ExpiryIndex.added`, the count of keys that got a TTL, at the last tick."""
+    """The total of keys that had got a TTL by the last tick (`ExpiryIndex.added`). Each further one raises the next
+    tick's budget by one, so that removal keeps up with writes.
+    """
     budget_keys: int = 0
     """The number of keys that may still be removed before the next tick."""
     entries: int = 0
@@ -64,8 +66,10 @@ class ExpiryProgress:
 
 
 class KeyExpirer:
-    """Proposes the removal of expired keys in the shards that this node leads. It also proposes the entries that
-    deferred reads wait for: to make a key's expiry final, or to renew a sliding TTL (one that each read restarts).
+    """Proposes the removal of expired keys in the shards that this node leads.
+
+    It also proposes the log entries for *deferred* reads. Such a read must wait until an entry makes its key's expiry
+    final, or renews its key's sliding TTL (one that each read restarts).
     """
 
     def __init__(
@@ -86,7 +90,7 @@ class KeyExpirer:
         self._removals: dict[Replica, ExpiryProgress] = {}
         self._renewing: set[Replica] = set()
         self._due_soon: list[Replica] = []
-        """The leaders with a key that may expire soon. They are checked at every tick, even if they are quiesced."""
+        """The leader replicas that have a key about to expire. They are checked at every tick, even if quiesced."""
         self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.raft.tick_ns // NS_PER_MS
 
     # --- Removal ------------------------------------------------------------------------------------------------------
@@ -136,9 +140,9 @@ class KeyExpirer:
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
-        """Returns whether the last entry's time of day, plus the time elapsed since, agrees with the voters' wall
-        clocks. If not, an idle leader must log the time again, because the length of an outage is measured from the
-        last logged time.
+        """Returns whether the wall-clock time in the log is still right: the last entry's time, plus the time elapsed
+        since, must agree with the voters' wall clocks. If not, an idle leader must log the time again, because the
+        length of an outage is measured from the last logged time.
         """
         now_ns = self._clock.monotonic_ns()
         carried_ms = machine.time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms
@@ -154,8 +158,8 @@ class KeyExpirer:
     # --- Deferred reads -----------------------------------------------------------------------------------------------
 
     def release_reads(self, replica: Replica) -> None:
-        """Proposes the `Renew` that the leader's deferred reads wait for. One is in flight at a time, for up to
-        `RENEWALS_PER_ENTRY` keys.
+        """Proposes a `Renew` command, whose result unblocks the leader's deferred reads. A replica has at most one
+        `Renew` in flight, with up to `RENEWALS_PER_ENTRY` keys.
         """
         deferred = replica.reads.deferred
         if not deferred or replica in self._renewing:
@@ -172,9 +176,10 @@ class KeyExpirer:
     def _on_renewed(
         self, replica: Replica, names: list[tuple[int, bytes] | None], outcome: Result | RaftCacheError
     ) -> None:
-        """Resumes the reads that waited for a `Renew`, or refuses them if it failed, and proposes the next one.
+        """Resumes the reads that waited for a `Renew`, or refuses them if it failed, and proposes the next `Renew`.
 
-        `names` are the `(namespace, key)` pairs that it covered; None stands for the reads that needed any new entry.
+        `names` are the renewed `(namespace, key)` pairs. None among them stands for the reads that only waited for a
+        log entry to advance the shard time.
         """
         self._renewing.discard(replica)
         # This includes reads of the same keys that arrived meanwhile: most need no entry of their own.

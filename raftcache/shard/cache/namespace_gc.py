@@ -40,7 +40,9 @@ class NamespaceGc:
                 self._remove_some(replica)
 
     def _remove_some(self, replica: Replica) -> None:
-        """Proposes a leader's next `Purge`, if none is in flight and the budget and the log's free space allow it."""
+        """Proposes a `Purge` of the next keys of a dropped namespace, if `replica` leads. It does nothing while a purge
+        is in flight, the rate limit is reached, or the log has no space.
+        """
         machine = replica.machine
         if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return

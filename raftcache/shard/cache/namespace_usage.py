@@ -11,7 +11,7 @@ from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation, QuotaShare
 
 WANTED_FOR_MS: Final = 10_000
-"""A write that was refused for lack of quota is reported as demand for this long, because its client may retry."""
+"""How long a shard keeps reporting that it needs more quota after it has refused a write. The client may retry."""
 
 
 @dataclass(slots=True)

@@ -29,7 +29,7 @@ cannot grow faster than it is deleted.
 """
 
 RECORDS_PER_ENTRY_MAX: Final = 512
-"""The most garbage records that one log entry names. Each lists pages of one collection."""
+"""The most garbage records that one log entry cleans up. A garbage record lists unused pages of one collection."""
 
 
 class PageGc:

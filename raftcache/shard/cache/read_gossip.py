@@ -26,8 +26,8 @@ from raftcache.shard.rpc.messages import GOSSIP_READS, KeysRead
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
 SAMPLE_KEYS_PER_TICK: Final = 1024
-"""The most read keys that this node reports to followers per tick: 10,000 a second. Reporting all would make reads a
-tenth slower.
+"""The maximum number of key reads that this node reports to followers per tick: 10,000 a second. Reporting all would
+make reads a tenth slower.
 """
 MESSAGES_IN_FLIGHT_MAX: Final = 8
 """The most unacknowledged messages to one peer. Further ones are dropped."""
@@ -46,7 +46,7 @@ class ReadGossip:
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica) -> None:
-        """Moves the replica's latest hits from its state machine into the send buffer."""
+        """Moves the keys of the replica's latest cache hits from its state machine into the send buffer."""
         machine = replica.machine
         if machine is None or not machine.table.hits:
             return

@@ -28,7 +28,7 @@ accept by default.
 RECALLS_PER_TICK: Final = 8192
 """The most copies that one node recalls key by key between two ticks, which takes about 10 ms."""
 FREED_COPY_WORK_BYTES: Final = 256
-"""What freeing one copy costs in the work budget of a turn."""
+"""The bytes charged to a turn's `WorkBudget` for forgetting one cached copy."""
 COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
@@ -48,7 +48,7 @@ class _KeyHolders:
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.delegations: list[Delegation] = []
-        """The delegations that have or are fetching a copy, and were sent no recall of it."""
+        """The delegations of the clients that cache or are fetching the key, and have not been sent a recall."""
         self.is_recalled = False
         """Whether the key was recalled from all its clients. Nobody gets a new copy until they have dropped it."""
         self.unacknowledged = 0
@@ -67,13 +67,13 @@ class CachedKeyTable:
         self.slots: dict[Slot, int] = {}
         """The number of keys that clients cache or have requested, in each slot that has any."""
         self.version = 0
-        """A number that rises whenever a write that waits for a recall may be able to proceed."""
+        """A counter that rises when recalled copies are gone, so that writes blocked by a recall check again."""
         self.unfreed: deque[Delegation] = deque()
         """The removed delegations whose copies `free_some` has yet to free."""
         self._totals = totals
         self._holders: dict[tuple[int, bytes], _KeyHolders] = {}
         self._cooldowns: OrderedDict[tuple[int, bytes], tuple[int, int]] = OrderedDict()
-        """Maps each recalled `(namespace, key)` to the end and the length of its last cooldown, in ns, oldest first."""
+        """The last cooldown of each recalled key, oldest first: `(namespace, key)` -> `(end_ns, length_ns)`."""
 
     def has_copies(self, namespace: int, key: bytes) -> bool:
         """Returns whether any client may have `key` in its cache, or has asked for it."""
@@ -93,7 +93,7 @@ class CachedKeyTable:
         return max(0, left_ns // NS_PER_MS)
 
     def add(self, delegation: Delegation, key: bytes, fetch_number: int) -> None:
-        """Records that the client of `delegation` has asked to cache `key`. It must not have the key already."""
+        """Records that the client of `delegation` has asked to cache `key`, which must not be recorded for it yet."""
         holders = self._holders.get((delegation.namespace, key))
         if holders is None:
             holders = self._holders[delegation.namespace, key] = _KeyHolders(slot_of(key))
@@ -103,14 +103,16 @@ class CachedKeyTable:
         delegation.client.count(copies=1)
 
     def drop(self, delegation: Delegation, key: bytes) -> None:
-        """Forgets the delegation's copy of `key`. A recalled copy stays until the client acknowledges the recall."""
+        """Records that the client with `delegation` no longer caches `key`. A copy that is being recalled stays tracked
+        until the client acknowledges the recall.
+        """
         if delegation.keys.pop(key, None) is not None:
             holders = self._holders[delegation.namespace, key]
             holders.delegations.remove(delegation)
             self._on_dropped(delegation, key, holders)
 
     def _on_dropped(self, delegation: Delegation, key: bytes, holders: _KeyHolders) -> None:
-        """Counts one cached copy of `key` less, and removes the key from the table if that was the last one."""
+        """Notes that one client has dropped `key`, and removes the key from the table if no other client has it."""
         delegation.client.count(copies=-1)
         if not (holders.delegations or holders.unacknowledged):
             del self._holders[delegation.namespace, key]
@@ -150,7 +152,7 @@ class CachedKeyTable:
                 delegation.client.notify(delegation.id, notice)
 
     def acknowledge(self, delegation: Delegation, number: int, now_ns: int) -> None:
-        """Frees the copies that the client has dropped by acknowledging its recalls up to and including `number`."""
+        """Handles the client's acknowledgement of all recalls through `number`, and forgets the recalled copies."""
         while delegation.recalls and delegation.recalls[0].number <= number:
             delegation.client.record_recall_latency(sent_ns=delegation.recalls[0].sent_ns, now_ns=now_ns)
             self._free_oldest_recall(delegation)
@@ -213,7 +215,7 @@ class CachedKeyTable:
         self._totals.cooldowns += len(cooldowns) - before
 
     def forget_cooldowns(self, now_ns: int) -> None:
-        """Forgets the oldest cooldowns if they ended so long ago that another recall would not double them."""
+        """Forgets the oldest cooldowns, once they have been over for `COOLDOWN_DOUBLES_WITHIN_NS`."""
         cooldowns = self._cooldowns
         while cooldowns and next(iter(cooldowns.values()))[0] + COOLDOWN_DOUBLES_WITHIN_NS <= now_ns:
             cooldowns.popitem(last=False)

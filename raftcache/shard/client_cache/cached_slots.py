@@ -25,7 +25,8 @@ class CachedSlots:
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
         """The grace period counts from `elected_ns`, which must not lie before this leader's election."""
         self.inherited = decode_slots(ownership.cached_slots)
-        """The slots whose keys clients of earlier leaders may still cache. It is emptied after the grace period."""
+        """The slots in which clients may still hold copies from earlier leaders. It is emptied after the grace period.
+        """
         self.recorded: set[Slot] = set()
         """The slots that this leader has listed in the log as cached. It lets clients cache keys only in these."""
         self.is_proposing = False
@@ -39,19 +40,21 @@ class CachedSlots:
         self._proposals = proposals
 
     def tick(self, now_ns: int) -> None:
-        """Allows a failed proposal to be retried, and forgets the inherited slots once the grace period is over."""
+        """Allows a failed proposal to be retried. After the grace period, it forgets the slots cached under earlier
+        leaders.
+        """
         self.has_failed = False
         if now_ns >= self._grace_ends_ns:
             self.inherited.clear()
             self._inherited_ms = 0
 
     def is_exactly(self, slots: Iterable[Slot]) -> bool:
-        """Returns whether the replicated record is known to consist of exactly `slots` and the inherited slots."""
+        """Returns whether the record is known to list exactly `slots`, plus the slots inherited from earlier leaders."""
         return self._is_confirmed and self.recorded == self.inherited.union(slots)
 
     def propose(self, slots: Iterable[Slot], delegation_ms: int, done: Callable[[], None]) -> None:
-        """Proposes `slots` and the inherited slots as the new record. The next leader will delay writes to them for at
-        least `delegation_ms`. `done` is called after success or failure.
+        """Proposes a new record of cached slots: `slots`, plus those inherited from earlier leaders. The next leader
+        will delay writes to them for at least `delegation_ms`. `done` is called after success or failure.
         """
         assert not self.is_proposing, f"shard {self._shard} proposes two lists of cached slots at once"
         proposed = self.inherited.union(slots)

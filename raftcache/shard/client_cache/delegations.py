@@ -43,7 +43,9 @@ SLOW_PENALTY_NS: Final[int] = 60_000 * NS_PER_MS
 
 @dataclass(slots=True)
 class GrantNotice:
-    """Tells a client that it may serve its copies until `valid_ms` after `extend_at`, a time on the client's clock."""
+    """Tells a client that it may serve its copies for `valid_ms`. The period starts at `extend_at`, the time on the
+    client's clock at which it asked.
+    """
 
     extend_at: float
     valid_ms: int
@@ -58,7 +60,7 @@ class CopyNotice:
     key: bytes
     entry: KeyEntry | None
     valid_ms: int
-    """For a key with a TTL, how long after its request the client may use the copy; otherwise 0."""
+    """How long the client may use the copy, counted from when it asked for it. It is 0 if the key has no TTL."""
 
 
 @dataclass(slots=True)
@@ -180,28 +182,30 @@ class CachingClient:
             usage.unsent_bytes += unsent_bytes
 
     def may_connect(self, clients_max: int) -> bool:
-        """Returns whether the client's user is below its share of the node's `clients_max` caching clients."""
+        """Returns whether this client may connect. The node allows `clients_max` caching clients, and the client's user
+        must be below its share of them.
+        """
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:
-        """Returns whether the client may request another copy: it has less than a quarter of the node's `copies_max`,
-        and its user is below its share.
+        """Returns whether the client may request another copy. `copies_max` is the node's limit. The client must have
+        less than a quarter of it, and the client's user must be below the per-user share.
         """
         own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
         return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
 
     def accepts_values(self) -> bool:
-        """Returns whether so few bytes wait to be sent that another value may be queued for this client."""
+        """Returns whether another value may be queued: the client and its user are below their limits on unsent bytes."""
         return self.usage.unsent_bytes < CLIENT_UNSENT_BYTES_MAX and self._has_share(
             by_user=self._user_usage.unsent_bytes, total=self._totals.unsent_bytes, limit=NODE_UNSENT_BYTES_MAX
         )
 
     def _has_share(self, *, by_user: int, total: int, limit: int) -> bool:
-        """Returns whether the client's user may take more of a resource, of which it uses `by_user` and all users
-        together use `total`.
+        """Returns whether the client's user may take more of a resource. This user holds `by_user` of it, and all users
+        together hold `total`.
 
-        With access control, a user may take four fifths of the part of `limit` that other users do not use. So no user
-        can shut the others out.
+        With access control, a user may hold four fifths of what the other users leave of `limit`. So no user can shut
+        the others out.
         """
         return 5 * by_user < 4 * (limit - total + by_user) if self._has_user else total < limit
 

@@ -47,7 +47,9 @@ class ClientCacheHub:
     def __init__(
         self, context: CacheContext, lifecycle: ReplicaLifecycle, on_keys_read: Callable[[Replica], None]
     ) -> None:
-        """`on_keys_read` must pass a replica's latest hits on to the eviction policies of the other replicas."""
+        """`on_keys_read(replica)` must tell the shard's other replicas which keys were read, for their eviction
+        policies.
+        """
         self.totals = context.totals
         self.clients: dict[bytes, CachingClient] = {}
         self.leaders: dict[ShardId, CacheLeader] = {}
@@ -72,7 +74,8 @@ class ClientCacheHub:
         previous_token: bytes,
     ) -> CachingClient:
         """Registers a caching client of `user` under the client's secret `token`. `send` delivers (delegation id,
-        notice) pairs to the client. `previous_token` names the client's last stream, whose copies now count as dropped.
+        notice) pairs to the client. A client that reconnects gives its old token as `previous_token`, which ends its
+        old delegations.
 
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
@@ -168,8 +171,8 @@ class ClientCacheHub:
                 leader.copies.end(delegation, "written", now_ns)
 
     def prepare_transfer(self, replica: Replica, start: Callable[[], None]) -> None:
-        """Calls `start` as soon as no client caches keys of `replica`, or after half a second at the latest. `start`
-        should transfer the replica's leadership. It is not called if the leadership is lost first.
+        """Delays a leadership transfer until no client caches keys of `replica`, but at most half a second. Then calls
+        `start`, which should begin the transfer. `start` is not called if the leadership is lost first.
         """
         leader = self.leader_of(replica)
         if leader is None:
@@ -180,7 +183,7 @@ class ClientCacheHub:
     # --- For the engine -----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Advances the leaders that have waiting work, and sends the queued notices. It runs in every turn."""
+        """Runs the pending work of each `CacheLeader`, and sends clients their queued notices. It runs in every turn."""
         if self._busy:
             busy, self._busy = self._busy, {}
             self._budget.restart()
@@ -204,7 +207,7 @@ class ClientCacheHub:
             self._lifecycle.on_error(leader.replica, error)
 
     def tick(self) -> None:
-        """Runs the timers of the leaders whose keys clients cache, and forgets the leaders and clients that are gone."""
+        """Runs the timers of each `CacheLeader`, and forgets the leaders and clients that are gone."""
         now_ns, self.totals.recalls_in_tick = self._clock.monotonic_ns(), 0
         self._paused_until_ns = {each: until for each, until in self._paused_until_ns.items() if until > now_ns}
         for leader in list(self.leaders.values()):
@@ -228,7 +231,7 @@ class ClientCacheHub:
         leader.close(self._clock.monotonic_ns())
 
     def _wake(self, leader: CacheLeader) -> None:
-        """Schedules a turn that advances `leader`."""
+        """Schedules a turn in which `leader` does its pending work."""
         self._busy[leader] = None
         self._context.ready_queue.schedule_turn()
 

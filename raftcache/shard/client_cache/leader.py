@@ -47,7 +47,7 @@ CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
 leader's to drift by 11 % each: 0.8 <= (1 - 0.11) / (1 + 0.11).
 """
 VALUE_BYTES_MAX: Final = 1 << 20
-"""The largest value that clients may cache. A recall waits behind the values sent before it."""
+"""The largest value that clients may cache. Larger ones would delay the recalls that are sent after them."""
 TTL_MS_MIN: Final = 1_000
 """Clients may not begin to cache a key whose remaining TTL is shorter than this."""
 FETCH_WORK_BYTES: Final = 4096
@@ -107,8 +107,11 @@ class CacheLeader:
     def __init__(
         self, context: CacheContext, replica: Replica, elected_ns: int, wake: Callable[[CacheLeader], None]
     ) -> None:
-        """Installs a `RecallGate` for the writes of `replica`. The replica must have applied an entry of its term, and
-        must have been the leader at `elected_ns`. `wake` must schedule a call of `advance`.
+        """Installs a `RecallGate`, which holds back the writes of `replica` until the copies of their keys are
+        recalled.
+
+        The replica must have applied an entry of its term, and must have been the leader at `elected_ns`. `wake` must
+        schedule a call of `advance`.
         """
         assert replica.machine is not None, f"replica {replica.replica_id} leads without a state"
         self.replica = replica
@@ -124,10 +127,10 @@ class CacheLeader:
         self._is_confirming = False
         self._fetches: deque[_QueuedFetch] = deque()
         self._unrecorded: list[_QueuedFetch] = []
-        """The fetches that wait until their slot is recorded as cached."""
+        """The fetches that wait until their slot is in the replicated list of cached slots."""
         self._fetch_count = 0
         self._record_at_ns = 0
-        """The earliest time at which more slots may be recorded. This limits such log entries to one per tick."""
+        """The earliest time to propose the next log entry that adds cached slots. There is at most one per tick."""
         self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
         self._paused_until_ns = 0
         self._start_transfer: Callable[[], None] | None = None
@@ -380,8 +383,8 @@ class CacheLeader:
             self._wake()
 
     def pause_caching(self, now_ns: int) -> bool:
-        """Ends all delegations, and grants none for `CACHING_PAUSE_NS`. Returns whether no client of this leader or of
-        an earlier one can still serve a copy.
+        """Ends all delegations, and grants none for `CACHING_PAUSE_NS`. Returns True once no client can serve a copy
+        any more, including the clients of earlier leaders.
         """
         self._paused_until_ns = now_ns + CACHING_PAUSE_NS
         for delegation in list(self.copies.delegations.values()):
@@ -401,7 +404,9 @@ class CacheLeader:
         self._wake()
 
     def _advance_transfer(self, start: Callable[[], None], now_ns: int) -> None:
-        """Calls `start` if the copies are dropped and the log says so, or if that has failed or taken too long."""
+        """Calls `start` to begin the leader transfer, once clients have dropped their copies and the new list of cached
+        slots is logged. If either fails or takes too long, the transfer begins anyway.
+        """
         waited_ns = now_ns - self._transfer_asked_ns
         if (self.copies.delegations or self.copies.unfreed) and waited_ns < TRANSFER_WAIT_NS:
             return

@@ -31,8 +31,8 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, slot_of
 from raftcache.statemachine.operations import OptimisticCommit
 
 SESSION_WAIT_NS: Final[int] = 20 * NS_PER_MS
-"""How long a write that may block other writes waits for a recall before it is refused. At 50,000 writes a second, a
-session uses up its window of sequence numbers in this time.
+"""How long a session's write or a forwarded write waits for a recall before it is refused. The wait is short because
+such a write holds up others: at 50,000 writes a second, a session uses up its window of sequence numbers in this time.
 """
 RETRY_EXPECTED_NS: Final[int] = 1_000 * NS_PER_MS
 """After a write is refused, clients get no new copies from its slots for this long, so that a retry can succeed."""
@@ -54,11 +54,11 @@ class _WaitingWrite:
         self.order: tuple[int, Slot] | None = None
         """`(namespace, slot)` if the write must stay in order with other writes to that slot, and otherwise None."""
         self.is_resumed = False
-        """Whether the write is back in the leader's queue."""
+        """Whether the wait is over, and the write is back in the leader's queue."""
 
 
 class _ExpectedRetry:
-    """The record of a slot to which writes were refused with `RecallPending`."""
+    """Records that writes to one slot were refused with `RecallPending`, so that their senders are expected to retry."""
 
     def __init__(self) -> None:
         self.refused_ns = 0
@@ -71,7 +71,9 @@ class _ExpectedRetry:
 
 
 class RecallGate:
-    """The `KeyGate` that keeps each write of one leader out of the log until no client can serve a copy of its keys."""
+    """A leader's `KeyGate`. It keeps each write out of the log until no client can serve a copy of the written keys.
+    Such a waiting write is *set aside*.
+    """
 
     def __init__(
         self,
@@ -104,7 +106,7 @@ class RecallGate:
         self._check_at_ns = _NEVER
 
     def has_waiting(self) -> bool:
-        """Returns whether any write that was set aside has not entered the log yet."""
+        """Returns whether the gate is holding back any write."""
         return bool(self._waiting)
 
     def expects_retries(self) -> bool:
@@ -116,7 +118,9 @@ class RecallGate:
         return slot in self._waiting_by_slot or slot in self._refused
 
     def expects_end_of(self, delegation: Delegation, now_ns: int) -> bool:
-        """Returns whether a write of the delegation's whole namespace waits here or is about to be retried."""
+        """Returns whether `delegation` must end, or be refused, to let a write to its whole namespace through. That
+        write, such as a flush, waits here or is about to be retried.
+        """
         write = self._namespace_write
         return write is not None and now_ns < write[1] and _affects(write[0], delegation)
 
@@ -171,7 +175,9 @@ class RecallGate:
         self._add(write)
 
     def _wait_for_namespaces(self, request: Request, written: WrittenNamespaces) -> bool:
-        """Ends the delegations of the written namespaces. Returns whether it had to set `request` aside."""
+        """For a write to whole namespaces, ends their delegations and holds `request` back while clients may still
+        serve copies. Returns whether it held it back.
+        """
         write = _WaitingWrite(request, written, self._clock.monotonic_ns())
         write.awaits_grace = bool(self._slots.inherited) and any(
             not is_pinned(number) and written.kept.get(number) != share.namespace.name
@@ -260,8 +266,8 @@ class RecallGate:
         self._pending.reply(write.request, refusal, self._machine.shard)
 
     def tick(self, now_ns: int) -> None:
-        """Forgets the writes that have a reply already, as after a timeout, and the retries that are no longer
-        expected. The next `take_ready` checks all other writes.
+        """Forgets the waiting writes that already have a reply, such as a timeout, and the refusals older than
+        `RETRY_EXPECTED_NS`. It also makes the next `take_ready` check all remaining writes.
         """
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)

@@ -87,11 +87,11 @@ def create_first_replicas(plan: ClusterMetadata, node: NodeId, wal: Wal, env: En
 def create_first_replica(
     metadata: ClusterMetadata, shard: ShardMetadata, replica: ReplicaId, wal: Wal, env: Env
 ) -> None:
-    """Creates one founding replica of a new shard, with the initial state. It exists once the caller has synced the
-    log.
+    """Creates one of the first replicas of a new shard, with the initial state. The replica exists once the caller has
+    synced the WAL.
 
-    A state that an earlier attempt left behind is reused, or written again if it is damaged, because nobody has relied
-    on it.
+    A state from an earlier attempt is reused. If it is damaged, it is rewritten, which is safe because nobody has
+    relied on it yet.
     """
     state = env.open_state(replica, shard.shard)
     found = None

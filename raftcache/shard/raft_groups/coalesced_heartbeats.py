@@ -65,8 +65,8 @@ class QuiescedLeaders:
         return self._digest + lines
 
     def on_response(self, response: bytes) -> list[Replica]:
-        """Records the response to a heartbeat. Returns the leaders to unquiesce, because their follower disagrees with
-        the heartbeat or its node is reachable again.
+        """Records the response to a heartbeat, and returns the leaders to unquiesce. These are the leaders whose
+        follower rejected the heartbeat, and all in `unreachable`, because the other node is evidently up again.
         """
         if len(response) < DIGEST_BYTES or len(response) % _REPLICA.size:
             self._confirmed = b""
@@ -83,15 +83,15 @@ class QuiescedFollowers:
         self.positions: dict[ReplicaId, tuple[Term, Index]] = {}
         """The term and last index that the heartbeat gives for each follower's leader."""
         self.quiesced: dict[ReplicaId, Replica] = {}
-        """The listed followers that are quiesced themselves."""
+        """Those of the listed followers that have quiesced, like their leaders."""
         self.active: set[ReplicaId] = set()
         """The listed followers that are not quiesced. A heartbeat costs time only for these."""
         self.heard_ns = self.silent_ticks = 0
         self._digest = b""
 
     def on_heartbeat(self, heartbeat: bytes) -> bool:
-        """Reads a heartbeat, and wakes the followers that it no longer lists with the same term and index. Returns
-        False if the heartbeat has only the digest of a list that this node does not know.
+        """Reads a heartbeat, and wakes the followers that it no longer lists with the same term and index. A heartbeat
+        may carry only a digest in place of its list. Returns False if this node does not know that digest.
 
         Raises: `struct.error` if the heartbeat is malformed.
         """

@@ -31,16 +31,16 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth, TransferLeaderRequest
 
 TO_PREFERRED_EVERY_TICKS = 5
-"""Ticks between two transfers to a preferred replica. At two a second per node, 64 leaderships return within a minute
-of a restart, without a thundering herd.
+"""Ticks between two leader transfers to preferred replicas, which are those that should lead their shards. At two a
+second per node, a restarted node gets 64 leaderships back within a minute, without a thundering herd.
 """
 LEAD_NS_MIN = 15_000 * NS_PER_MS
-"""How long a leader keeps its leadership before it transfers it to the preferred replica. It is longer than a clean
-shutdown takes, or the leadership would return to a node that is shutting down.
+"""The minimum time that a replica leads before it hands over to the preferred replica, the one that should lead. It
+exceeds a clean shutdown, so that a leadership does not return to a node that is still shutting down.
 """
 UNWILLING_TICKS = 150
-"""Ticks (15 s) before a preferred node that declined a leadership is asked again. By then it has shut down, or has free
-space again.
+"""Ticks (15 s) before a node that declined a leadership is asked again. If it was shutting down or short of disk space,
+that should be over by then.
 """
 SHED_EVERY_TICKS = 2
 """Ticks between two attempts to move the leaderships away from a node whose disk is full or slow."""
@@ -49,13 +49,13 @@ DRAINED_EVERY_TICKS = 5 * SHED_EVERY_TICKS
 leaders serve well and it may stay drained for days.
 """
 OUTPACED_TICKS = 3
-"""For how many ticks in a row another node's log must be far faster before leaderships move away. This wait, plus the
-syncs that measure the latency, fits into an election timeout.
+"""This node gives its leaderships away once another node's WAL has been far faster for this many ticks in a row. This
+wait, plus the syncs that measure the latency, fits into an election timeout.
 """
 NEW_SHARD_TERM_MAX = 3
-"""Up to this term, a new shard's leader transfers to the preferred replica at once. That allows for the first election
-and one more. Without a limit, a preferred node with a slow disk would keep giving the leadership back, and delay the
-split for ever.
+"""The last Raft term in which a split's new child moves its leadership at once to the replica that should lead (the
+preferred one). It allows for the first election and one more. Without a limit, a preferred replica on a slow disk would
+keep giving the leadership back, and delay the split for ever.
 """
 DRAINS_MAX = 3
 """The most times that a node that is shutting down hands over the leadership of one shard. If the leadership keeps
@@ -222,8 +222,8 @@ class LeaderTransfers:
     # --- To the preferred replica -------------------------------------------------------------------------------------
 
     def maybe_transfer_new_shard(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Transfers the leadership of a new child to its preferred replica, because clients would otherwise be
-        redirected twice. It tries once in a term, and returns whether that transfer is in progress.
+        """Transfers the leadership of a split's new child to its preferred replica at once, because a later transfer
+        would redirect clients a second time. It tries once per term, and returns whether the transfer is in progress.
         """
         raft, preferred = replica.raft, shard.replicas[0].replica
         if raft.term <= NEW_SHARD_TERM_MAX and raft.is_transfer_candidate(preferred) and not _attempts_in_term(replica):
@@ -300,7 +300,9 @@ class LeaderTransfers:
     # --- Away from a disk that is full or slow ------------------------------------------------------------------------
 
     def _compare_latency(self) -> None:
-        """Marks the log as outpaced once a connected node's log has been far faster for `OUTPACED_TICKS` in a row."""
+        """Marks this node's WAL as `outpaced`, a reason to give leaderships away, once a connected node's WAL has been
+        far faster for `OUTPACED_TICKS` in a row.
+        """
         here_ns, network = self._latency.steady_ns(), self._env.network
         outpaced = any(
             outpaces(there.latency, slow_ns=here_ns) and network.connected(node)
@@ -319,11 +321,10 @@ class LeaderTransfers:
             )
 
     def _shed_leaderships(self) -> None:
-        """Offers every leadership to a voter on a better node, while this node's disk is full or slow or the node is
-        drained.
+        """Offers all of this node's leaderships to voters on other nodes, if its disk is full or slow or it is drained.
 
-        Only nodes whose last health report was better are asked. Otherwise a thousand shards might keep asking in vain
-        for hours.
+        It asks only nodes that are fitter to lead according to their last health report. Otherwise a thousand shards
+        might keep asking in vain for hours.
         """
         drained = self._timers.is_due(DRAINED_EVERY_TICKS) and self._is_drained(self._registry.node)
         if not (self._disk_slow or self._space_guard.write_refusal or drained):
@@ -386,7 +387,9 @@ class LeaderTransfers:
         others: list[tuple[NodeId, ReplicaId]],
         response: PeerHealth | RaftCacheError,
     ) -> None:
-        """Transfers the leadership to `peer` if its node is a better place, and otherwise asks the next of `others`."""
+        """Transfers the leadership to `peer` if `response` shows that its node is fitter to lead than this one.
+        Otherwise it asks the next of `others`.
+        """
         if (
             not self._registry.is_running(replica)
             or not replica.is_leader

@@ -85,13 +85,16 @@ class ReplicaLifecycle:
         self._pending = pending
         self._timers = env.timers
         self._state_losses: dict[ReplicaId, tuple[Index, int]] = {}
-        """Maps each replica that has lost its state to `(highest applied index at a loss, number of consecutive losses
-        without progress)`.
+        """`(applied index, repeats)` for each replica that has lost its state. The index is the highest that it had
+        reached at a loss. `repeats` counts the later losses that came before it got further, and sets the rebuild's
+        backoff.
         """
         self._rebuild_ticks: dict[ReplicaId, int] = {}
         """The tick at which each stopped replica is rebuilt next."""
         self._match_failed = False
-        """Whether the disk was too full to create or destroy a replica. That is retried every second."""
+        """Whether a full disk kept the node from creating or destroying replicas to match the cluster metadata. It then
+        retries every second.
+        """
 
     def open_all(self) -> Iterator[None]:
         """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
@@ -103,7 +106,7 @@ class ReplicaLifecycle:
             yield
 
     def start_timers(self) -> None:
-        """Starts to retry what has failed: opening, rebuilding, creating and destroying replicas."""
+        """Starts the timers that retry failed attempts to open, rebuild, create or destroy a replica."""
         self._timers.every(1, self._retry_due)
         self._timers.every(1, self.verifications.tick)
         self._replica_gc.start_timers()
@@ -376,8 +379,8 @@ class ReplicaLifecycle:
 
     def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
         """Stops a replica whose state machine is damaged, and starts it again from its checkpoint and log, as after a
-        crash. If the checkpoint fails verification, the leader sends a snapshot. With `from_peers` the checkpoint is
-        refused for good, because it is intact and yet wrong.
+        crash. If the checkpoint fails verification, the leader sends a snapshot. `from_peers` forces a snapshot and
+        bans the checkpoint for good. It is for a checkpoint that would pass verification but holds wrong data.
 
         The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
         a full disk), the attempts back off.

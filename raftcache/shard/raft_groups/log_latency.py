@@ -28,22 +28,24 @@ STUCK_NS = 5_000 * NS_PER_MS
 replicas.
 """
 SLOWER_FACTOR = 4
-"""A leadership moves to a node whose log is at least this many times as fast. It returns to the preferred node once
-that node's worst latency is at most `SLOWER_FACTOR / 2` times the leader's. In between it stays.
+"""A leadership moves to a node whose log is at least this many times as fast.
+
+It moves back to the node that should normally lead once that node's worst latency is at most `SLOWER_FACTOR / 2` times
+the leader's. The gap between the two factors prevents flapping.
 """
 WORST_WINDOW_NS = 30_000 * NS_PER_MS
 """How long the worst log latency is remembered."""
 STEADY_SYNCS = 6
 """The number of recent syncs from which a log's *steady latency* is taken: the duration of the fastest of them."""
 OUTPACED_NS = 2 * NS_PER_MS
-"""A log whose steady latency is below this never counts as outpaced by another, because clients would hardly gain from
-moving the leader.
+"""The lowest steady latency at which another node's log can count as far faster (`outpaces`). Below it, clients would
+hardly gain from moving the leader.
 """
 OUTPACED_FACTOR = 8
 """A log is outpaced if its steady latency is this many times another node's latency. The factor is twice
 `SLOWER_FACTOR`, because short latencies vary more and a leader's log is busier than a follower's.
 
-To decide whether a leadership returns to its preferred node, this factor and `OUTPACED_NS` are halved.
+`may_return_to_preferred` halves this factor and `OUTPACED_NS`, so that a leadership does not flap.
 """
 _UNMEASURED = -1
 
@@ -116,8 +118,8 @@ class LogLatency:
         return max(self._mean_ns, out_ns) if out_ns >= self._hang_ns else self._mean_ns
 
     def report(self) -> LatencyReport:
-        """Returns the latencies to report to other nodes. An unfinished sync counts at once, because nodes that share
-        this disk are waiting for their own syncs too.
+        """Returns the latencies to report to other nodes, including the age of an unfinished sync. Otherwise a node
+        that is stalled on the same disk would take this node for faster.
         """
         measured = self._recent_ns[0] != _UNMEASURED
         return LatencyReport(max(self._mean_ns, self.pending_ns()), self.worst_ns(), self.steady_ns(), measured)
@@ -152,12 +154,16 @@ def is_much_slower(*, here_ns: int, there_ns: int) -> bool:
 
 
 def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
-    """Returns whether the log that reported `fast` is far faster than one whose recent syncs took at least `slow_ns`."""
+    """Returns whether one node's log is far faster than another's. `fast` is the first node's report, and `slow_ns` is
+    the duration of the other's fastest recent sync.
+    """
     return fast.measured and slow_ns >= OUTPACED_NS and slow_ns >= OUTPACED_FACTOR * fast.current_ns
 
 
 def may_return_to_preferred(*, here: LatencyReport, preferred: LatencyReport) -> bool:
-    """Returns whether the preferred node's log is fast enough that a leadership would not soon leave it again."""
+    """Returns whether a shard's leadership may move back from this node to the node that should normally lead it
+    (`preferred`). That node's log must be fast enough that the leadership would stay there.
+    """
     if outpaces(here, slow_ns=2 * preferred.steady_ns):
         return False
     sound = preferred.worst_ns < SLOW_NS or preferred.worst_ns <= SLOWER_FACTOR // 2 * here.worst_ns

@@ -35,7 +35,8 @@ def needs_space(ready: Ready) -> bool:
 def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
     """Splits `ready` into `(now, rest)`. `now` can be persisted although the log is full, and is None if empty.
 
-    `now` holds the term, the vote and their messages. Its `number` is 0, so the Raft core goes on waiting for `rest`.
+    `now` holds the term, the vote, and the messages that do not depend on the log. Its `number` is 0, so the Raft core
+    counts `ready` as persisted only when `rest` is.
     """
     log_messages = [message for message in ready.messages_after_persist if _depends_on_log(message)]
     if ready.hard_state is None and len(log_messages) == len(ready.messages_after_persist):
@@ -46,8 +47,8 @@ def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Returns `held` without superseded acknowledgements, so that the backlog does not grow. It keeps every `Ready`
-    that needs a sync, and each replica's newest one that does not.
+    """Returns the backlog `held` without superseded acknowledgements, so that it does not grow. It keeps every `Ready`
+    that needs a sync. Of the others, it keeps only the newest of each replica.
     """
     kept: list[ReplicaReady] = []
     has_newer_ack: set[ReplicaId] = set()

@@ -42,8 +42,8 @@ from raftcache.storage.wal.wal import ReplicaWrite, Wal
 from raftcache.telemetry.tracing import Span
 
 READIES_HELD_MAX = 10_000
-"""Once this many `Ready`s wait for the log, further ones that hold only messages are dropped, as if the network had
-lost them. While the log is full, each replica still produces about ten `Ready`s a second, of a few hundred bytes each.
+"""Once this many `Ready`s wait to be written, new ones that hold only messages are dropped, like lost packets. This
+bounds memory while the log is full: each replica still produces about ten a second, of a few hundred bytes each.
 """
 
 
@@ -81,8 +81,8 @@ class LogWriter:
         self.checkpoint_running = False
         """Whether a checkpoint is being written, which makes some syncs slow. The checkpointer sets it."""
         self.backlogged: set[ReplicaId] = set()
-        """The followers that accept no further entries, because too many of theirs wait for the disk. Their leaders
-        resend the entries later.
+        """The followers on this node that refuse new entries, because too many are still waiting to be written to disk.
+        Their leaders resend the refused entries later.
         """
         self.wal = wal
         self._settings = settings
@@ -123,8 +123,8 @@ class LogWriter:
         self._batch = [(other, ready) for other, ready in self._batch if other is not replica]
 
     def write_later(self, write: ReplicaWrite) -> None:
-        """Queues the record of a log compaction for the next batch. No message waits for it, and a later one of the
-        same replica replaces it.
+        """Queues a log compaction for the next batch, in place of any that is queued for the same replica. No Raft
+        message waits for this write.
         """
         self._compactions[write.replica] = write
 
@@ -217,7 +217,9 @@ class LogWriter:
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Lets the next batch try the full log again. Queued compactions go first: they are small and free space."""
+        """Clears `full_reason`, so that the next batch tests whether the log has space again. It first writes the
+        queued compactions, which are small and release space.
+        """
         side, self._compactions = self._compactions, {}
         try:
             self.wal.write([*side.values()], use_reserve=True)
@@ -230,11 +232,11 @@ class LogWriter:
         self._preallocating = False
 
     def housekeep(self) -> None:
-        """Deletes the log segments that no replica needs, and records that the last batch was synced. The engine calls
-        it once a second.
+        """Deletes the log segments that no replica needs, and saves the WAL's synced position. The engine calls it once
+        a second.
 
-        After a slow sync that record is written even if nothing changed. Otherwise an idle node would never learn that
-        its disk has recovered.
+        While the disk is slow, the position is saved even if unchanged, to measure the disk's latency again. Otherwise
+        an idle node would never learn that its disk has recovered.
         """
         self.between_syncs(
             "collect", lambda: self._run_disk_work(self.wal.delete_unneeded_segments, self._relocate_oldest)
@@ -354,8 +356,8 @@ class LogWriter:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 
     def _relocate_oldest(self) -> None:
-        """Moves some needed entries from the oldest segment file to the end of the log, so that the file can be
-        deleted. The log must be mostly unneeded, and also large unless `saves_space` is set.
+        """Moves some live entries from the oldest segment to the end of the WAL, so that the segment can be deleted. It
+        does so only if the WAL is large and mostly obsolete. With `saves_space`, the WAL need not be large.
         """
         if not self._closed:
             self.wal.relocate_oldest(eagerly=self.saves_space)

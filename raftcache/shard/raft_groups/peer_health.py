@@ -39,12 +39,14 @@ ASSUMED_HEALTH = PeerHealth()
 
 @dataclass(slots=True)
 class StallProbe:
-    """Tracks whether a leader still applies entries while it, or a voter that it needs, is out of space."""
+    """Detects a leader that has stopped applying entries because it, or a voter needed for a majority, is out of space."""
 
     blank_index: int = 0
-    """The index of the last empty entry that was proposed to push waiting entries into the full log's reserve."""
+    """The index of the last empty entry proposed to end a stall. An empty entry may use a full log's reserved space,
+    and the entries that wait before it are written with it.
+    """
     applied: int = -1
-    """The applied index at the last check if entries were waiting then, and otherwise -1."""
+    """The applied index at the last check, or -1 if no entries were waiting to be applied then."""
 
 
 class PeerHealthMonitor:
@@ -93,7 +95,7 @@ class PeerHealthMonitor:
             self.peers[node] = response
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
-        """Sets whether the leader refuses writes, or even deletes, because no majority has space for them."""
+        """Makes the leader refuse writes, or even deletes, for as long as no majority has space for them."""
         full = self._needed_for_quorum(
             replica, [node for node, there in self.peers.items() if not there.accepts_writes]
         )
@@ -131,8 +133,8 @@ class PeerHealthMonitor:
         return is_stalled and tried
 
     def _needed_for_quorum(self, replica: Replica, unable: list[NodeId]) -> list[NodeId]:
-        """Returns the nodes among `unable` that have voters of the replica's group, if the group has no reachable
-        majority without them. Otherwise it returns an empty list.
+        """Returns the nodes in `unable`, which cannot take writes, that hold voters of the replica's group. Returns []
+        if the group has a reachable majority without them.
         """
         if not unable:
             return []

@@ -45,11 +45,13 @@ class Quiescer:
         self._metadata = registry.metadata
         self._timers = env.timers
         self._running_ns = self._clock.monotonic_ns()
-        """When the process was last seen running."""
+        """The monotonic time of the last tick or received heartbeat. A long gap since then shows a process pause."""
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Wakes the replicas that need ticks again (all, if `log_hangs`), quiesces idle leaders, and sends the
-        coalesced heartbeats. The engine calls it before it ticks the replicas.
+        """Unquiesces the replicas that need ticks again, quiesces idle leaders, and sends the coalesced heartbeats. The
+        engine calls it before it ticks the replicas.
+
+        `log_hangs` says that the WAL's disk hangs. All replicas are then unquiesced.
         """
         self._unquiesce_after_pause(now_ns)
         self._unquiesce_after_silence()
@@ -88,8 +90,8 @@ class Quiescer:
     # --- Unquiescing many replicas at once ----------------------------------------------------------------------------
 
     def _unquiesce_after_pause(self, now_ns: int) -> None:
-        """Unquiesces all replicas if the process was paused for an election timeout, because leaders may be deposed by
-        now and heartbeats out of date.
+        """Unquiesces all replicas if the process was paused for an election timeout. Its leaders may have been deposed
+        meanwhile, and the heartbeats that it received may be stale.
         """
         if now_ns - self._running_ns > self._timeout_ns:
             _unquiesce_all(self._registry.replicas)
@@ -154,7 +156,7 @@ class Quiescer:
 
     def on_heartbeat(self, from_node: NodeId, payload: bytes, respond: OnResponse[bytes]) -> None:
         """Serves `COALESCED_HEARTBEAT`. It counts as a Raft heartbeat for each follower that it names, and quiesces the
-        idle ones. The response lists the followers whose state differs.
+        idle ones. The response lists the followers that are missing here or do not match the heartbeat.
 
         Raises: `struct.error` if the payload is malformed.
         """
@@ -179,8 +181,8 @@ class Quiescer:
         respond(groups.encode_response(refusing))
 
     def _agrees(self, replica: Replica, node: NodeId, term: Term, index: Index) -> bool:
-        """Returns whether the replica follows a leader on `node`, is caught up at `term` and `index`, and needs nothing
-        else from that leader.
+        """Returns whether a follower matches the coalesced heartbeat from `node`: its leader is on that node, it is
+        caught up at `term` and `index`, and it needs nothing else from that leader.
         """
         raft, machine = replica.raft, replica.machine
         if replica.stopped or machine is None or self._registry.node_of(raft.leader) != node:

@@ -54,8 +54,8 @@ class ReplicaRegistry:
         """The shards for which the cluster metadata lists a replica on this node."""
         self._timers = env.timers
         self._round_robin_shares: dict[int, dict[int, list[Replica]]] = {}
-        """Maps each period `every` of `round_robin` to the replicas, grouped by `shard % every`. It is emptied when a
-        replica is added or removed.
+        """The cache of `round_robin`: `[every][shard % every]` lists the replicas that are due together. It is cleared
+        when a replica is added or removed.
         """
         self._network = env.network
         self._rpc = env.rpc
@@ -67,13 +67,13 @@ class ReplicaRegistry:
         """
         self._listed: set[ReplicaId] = set()
         self.owners: dict[ShardId, SlotRanges] = {}
-        """The slots of each shard that has any, in the order of the shards' ids. It differs from `metadata` where a
-        shard is known to be closed by a split that the catalog has not recorded yet. A change makes a new dict.
+        """The slots of each shard that has any, ordered by shard id. It may be ahead of `metadata`: it reflects a split
+        as soon as the parent is known to be closed. The dict is replaced, never modified.
         """
         self.owner_subscribers: list[Callable[[], None]] = []
         """The functions that are called whenever `owners` has changed. They may be called in the middle of a turn."""
         self._closed: dict[ShardId, Split] = {}
-        """The splits that are in progress according to `metadata`, and are known to have closed their shard."""
+        """The splits that have already closed their parent, although `metadata` does not say so yet, by parent."""
         self._slot_table = self.metadata.slot_table()
         self._leader_hints: dict[ShardId, NodeId] = {}
         self._finding_leader: set[ShardId] = set()
@@ -250,10 +250,10 @@ class ReplicaRegistry:
         return self._random.choice(reachable or nodes) if nodes else None
 
     def shards_without_quorum(self) -> list[ShardId]:
-        """Returns the shards, out of all in the cluster, for which this node cannot reach a majority of the voters.
+        """Returns the shards for which this node cannot reach a majority of the voters.
 
-        It covers shards whose nodes are all down, which no replica could report. A shard whose replica here has a
-        leader is never listed.
+        It checks all shards of the cluster, because a shard whose nodes are all down cannot report itself. A shard is
+        never listed if its replica on this node knows a leader.
         """
         away = {node for node in self.metadata.nodes if node != self.node and not self._network.connected(node)}
         if not away or self.removed:
@@ -272,9 +272,10 @@ class ReplicaRegistry:
         return lost
 
     def is_cut_off(self) -> bool:
-        """Returns whether clients should use another node. That is so if this node reaches a quorum in no shard with
-        slots, or if it lacks a quorum in some and reaches only a minority of the nodes. An election does not make it
-        true.
+        """Returns whether this node is cut off from the cluster, so that clients should use another node.
+
+        A node is cut off if it cannot reach the quorum of any shard with slots. If it reaches only a minority of the
+        nodes, one unreachable quorum is enough. An election does not count as an unreachable quorum.
         """
         shards, nodes = self.metadata.shards, self.metadata.nodes
         lost = len([shard for shard in self.shards_without_quorum() if shards[shard].ranges])
@@ -302,7 +303,7 @@ class ReplicaRegistry:
         ]
 
     def _count_voters(self, shard: ShardMetadata, reached: set[NodeId]) -> int:
-        """Returns how many voters of the shard are on the `reached` nodes, and not known to be behind."""
+        """Counts the shard's voters on the `reached` nodes. If this node leads the shard, lagging voters are left out."""
         voters = [each.replica for each in shard.voters() if each.node in reached]
         replica = self._by_shard.get(shard.shard)
         if replica is None or not replica.is_leader:
@@ -338,7 +339,7 @@ class ReplicaRegistry:
 
     def update_leader_hint(self, shard: ShardId, node: NodeId | None, on_found: Callable[[ShardId], None]) -> None:
         """Records that `node` leads the shard. If `node` is None or this node, it drops the hint and asks another node
-        instead. `on_found(shard)` is called if the response names a leader.
+        who leads. `on_found(shard)` is called if the response names a leader.
         """
         if node is not None and node != self.node:
             self._leader_hints[shard] = node

@@ -88,8 +88,8 @@ class ReplicaGc:
             self._on_left()
 
     def _has_left(self, replica_id: ReplicaId, group: GroupMembers) -> bool:
-        """Returns whether the leader that reported `group` has committed a configuration without the replica. The
-        leader's commit index must be at least the replica's.
+        """Returns whether the leader's report `group` shows a committed configuration without the replica. A report
+        with a lower commit index than the replica's is out of date, and does not count.
         """
         replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0

@@ -39,7 +39,7 @@ class SpaceGuard:
         self.write_refusal = ""
         """Why this node refuses writes (its disk or memory is full), or "" while it accepts them."""
         self.disk_low = self.memory_low = ""
-        """The messages that say that the disk or the memory is full. Each is "" while it is not."""
+        """The error messages for a full disk and for full memory. Each is "" while there is enough space."""
         self.refuses_deletes = False
         """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env

@@ -77,5 +77,7 @@ class VerificationQueue:
         self._start_next()
 
     def _is_waiting(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object still runs on this node, and has not got a snapshot meanwhile."""
+        """Returns whether `replica` still needs verification: it still runs here, and no snapshot has replaced its
+        state.
+        """
         return self._registry.is_running(replica) and replica.is_verifying

@@ -54,7 +54,7 @@ class DocumentStore:
         self._base_key = key + b".base"
 
     def read_head(self) -> Get:
-        """Returns the `Get` of the main key, whose version is the document's epoch."""
+        """Returns the `Get` that finds the document's current epoch, which is the version of the key that it reads."""
         return Get(self._key, namespace=SYSTEM_NAMESPACE)
 
     def read_base(self) -> Get:

@@ -31,8 +31,8 @@ class MetadataCache:
         self._save = save
         self._saved = True
         self.in_doubt = not registry.metadata.epoch
-        """Whether this node has lost its saved cluster metadata, and the catalog has not confirmed a new copy yet. The
-        copy that it has meanwhile may be older than the lost one, and so have access control off.
+        """Whether this node has lost its saved cluster metadata, and the catalog has not confirmed the replacement yet.
+        Until then the replacement is not trusted: it may date from before access control was switched on.
         """
         self._is_confirming = False
         self.subscribers: list[Callable[[], None]] = []
@@ -74,13 +74,15 @@ class MetadataCache:
         return metadata_patch.apply_patch(old, patch, epoch)
 
     def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
-        """Begins a linearizable read of the catalog if the cached metadata is `in_doubt`. It is called at every tick."""
+        """If the cached metadata is `in_doubt`, starts a linearizable read of the catalog to confirm that it is
+        current. It is called at every tick.
+        """
         if self.in_doubt and self.newest.epoch and not self._is_confirming:
             self._is_confirming = True
             document.update(lambda metadata: metadata, self._on_confirming_read)
 
     def _on_confirming_read(self, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Trusts and saves this node's copy of the cluster metadata, if the read of the catalog has succeeded."""
+        """Clears `in_doubt` and saves the cluster metadata, if the catalog read of `maybe_confirm` has succeeded."""
         self._is_confirming = False
         if not isinstance(outcome, RaftCacheError):
             self.in_doubt = False

@@ -63,8 +63,8 @@ class Reconciler:
         self.waiting_for: dict[ShardId, str] = {}
         """For each shard led here that has a change in progress, what the change waits for, in words for operators."""
         self.disagreements: dict[ShardId, str] = {}
-        """A description of what each pending repair waits for, by shard. A shard led here needs a repair if its members
-        differ from the metadata although no change is in progress.
+        """The shards led here whose Raft members differ from the metadata although no change is in progress. Each maps
+        to text that says what its repair waits for.
         """
         self._env = env
         self._registry = registry
@@ -75,7 +75,7 @@ class Reconciler:
         self._splitter = splitter
         self._timers = env.timers
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
-        """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
+        """The updates of the cluster metadata that the last step has requested, by shard. They are written together."""
         self._seen: dict[ShardId, tuple[ShardMetadata, int]] = {}
         """For each shard with a step to take, its entry in the metadata and when this node first saw that entry."""
         self._updating_metadata = False
@@ -91,13 +91,15 @@ class Reconciler:
         self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
-        """Reads the current metadata from the catalog if the cached version says that a shard led here needs a step."""
+        """Checks in the cached metadata whether a shard that this node leads needs a step. If so, it asks the catalog
+        to confirm the metadata, and `_on_confirmed` then takes the step.
+        """
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda metadata: metadata, self._on_confirmed)
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Takes the due steps, if the metadata that the catalog has confirmed is still this node's newest."""
+        """Takes the next step of each shard, unless the catalog's response is an error or is already out of date."""
         self._confirming = False
         if isinstance(outcome, RaftCacheError):
             self._confirm_failure = f"the catalog to respond ({outcome.message})"

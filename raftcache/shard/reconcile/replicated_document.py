@@ -90,7 +90,7 @@ class DocumentCache(Protocol[D]):
         ...
 
     def patched(self, old: D, patch: bytes, epoch: int) -> D:
-        """Returns the document of `epoch` that `patch` makes of `old`. Raises: the same errors as `decode`."""
+        """Applies `patch` to `old`, and returns the result as version `epoch`. Raises: the same errors as `decode`."""
         ...
 
 
@@ -101,9 +101,9 @@ class DocumentKind:
     key: bytes
     """The document's main key, in the catalog's system namespace."""
     pull: Rpc[int, DocumentChanges | None]
-    """The RPC that `ReplicatedDocument.changes_since` serves."""
+    """The RPC that asks another node for the changes after an epoch. `ReplicatedDocument.changes_since` serves it."""
     push: Rpc[DocumentChanges, int | None]
-    """The RPC that `ReplicatedDocument.apply_changes` serves."""
+    """The RPC that sends changes to another node. `ReplicatedDocument.apply_changes` serves it."""
 
 
 class ReplicatedDocument(Generic[D]):
@@ -240,8 +240,8 @@ class ReplicatedDocument(Generic[D]):
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
         """Brings the cache up to the catalog's epoch, and then calls `done` with None or an error.
 
-        It fails if the catalog's epoch is below `epoch_min`, an epoch that this node had cached before a linearizable
-        read. The cached document then cannot have come from this catalog, and must not count as confirmed.
+        For a linearizable `read`, `epoch_min` is the epoch that was cached before it. A lower epoch in the catalog is
+        an error: the cached document then cannot have come from this catalog, and must not count as confirmed.
         """
 
         def on_head(result: object) -> None:
@@ -389,7 +389,9 @@ class ReplicatedDocument(Generic[D]):
                 self._env.rpc.call(node, self._kind.push, changes, partial(self._on_push_response, node))
 
     def _on_push_response(self, node: NodeId, epoch: int | RaftCacheError | None) -> None:
-        """Sends everything since `epoch` to a node that was too far behind to apply a push."""
+        """Handles the response to a push. A node that lacks earlier patches returns its `epoch`, and is then sent all
+        changes after it.
+        """
         if isinstance(epoch, int) and (changes := self.changes_since(epoch)) is not None:
             self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 

@@ -67,18 +67,18 @@ class ConsistencyCheck:
         self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
-        """For each shard led here whose replicas differ without a majority, the replicas that responded."""
+        """The shards led by this node in which no state hash has a majority, each with the replicas that responded."""
         self._all_agreed_at: dict[ShardId, Index] = {}
         """For each shard led here, the last log index at which all members had the same state."""
         self._matched_majority_at: dict[ReplicaId, Index] = {}
         """For each replica of a shard led here, the last log index at which it had the state of the majority."""
         self._rebuilt_at: dict[ReplicaId, Index] = {}
-        """For each local replica that was rebuilt because it differed from the majority, the log index of the
-        difference. The entry is removed once the replica agrees again.
+        """The local replicas that were rebuilt, each with the log index at which it differed from the majority. A
+        replica is removed here once it agrees again.
         """
         self._verified_at: dict[ReplicaId, Index] = {}
-        """For each local replica that checked its own state for damage, the log index of the difference that prompted
-        the check. That happens when no state has a majority. The entry is removed once the replica agrees again.
+        """The local replicas that have checked their own state for damage, each with the log index at which the state
+        hashes differed. A replica does so when no hash has a majority. It is removed here once it agrees again.
         """
         self._verifying = False
         """Whether a replica here is verifying its own state. Only one does at a time, because that takes a core."""

@@ -76,7 +76,7 @@ class _Refill:
     fetching: bool = False
     helps_until_tick: int = 0
     stateless_ends: dict[ReplicaId, LogEnd] = field(default_factory=dict)
-    """The term and index at which the log ends, for each peer without a state that has offered its log."""
+    """The last `(term, index)` of each log that was offered by a peer without a state machine."""
     log_incomplete: bool = False
     """Whether the replica lacked entries at the last step. A change is reported as an event."""
 
@@ -84,8 +84,9 @@ class _Refill:
 class LogRefill:
     """Fetches the log entries that this node's replicas lack, and serves such requests from other nodes.
 
-    A *refill* is one replica's attempt to fetch them. A *span* is a run of entries of one term. A damaged log's *vote
-    floor* is the term and index that it had reached, and its *remnants* are the intact entries behind the gap.
+    A *refill* is one replica's attempt to fetch them. A *span* is a run of entries of one term. A log's *vote floor* is
+    the term and index that it had reached before it was damaged. Its *remnants* are the intact entries that follow the
+    damaged part.
     """
 
     def __init__(
@@ -135,10 +136,10 @@ class LogRefill:
         return f"{lacks}. If the shard stays without a leader, see `raftcache debug recover --help`"
 
     def unreachable_logs(self, replica: Replica) -> list[ReplicaId]:
-        """Returns the peers that have no state machine, and whose logs the replica cannot catch up with.
+        """Returns the peers whose votes the replica cannot win, because their logs are ahead and it cannot catch up.
 
-        No reachable log still has the entries between the end of the replica's log and the start of theirs. So the
-        replica cannot get their votes.
+        These peers have no state machine to send as a snapshot. No reachable log still has the entries between the end
+        of the replica's log and the start of theirs.
         """
         refill = self._refills.get(replica.replica_id)
         if refill is None or refill.replica is not replica or replica.stopped or not replica.raft.may_repair_log():
@@ -233,8 +234,8 @@ class LogRefill:
             self._ready_queue.add(replica)
 
     def _peers(self, replica: Replica) -> list[ReplicaId]:
-        """Returns the other replicas of the shard. The damage may have destroyed a configuration entry, so this
-        includes the leader and the replicas in the cluster metadata.
+        """Returns the other replicas of the shard. A damaged log may have lost its latest Raft configuration, so the
+        leader and the replicas in the cluster metadata are included too.
         """
         peers = {*members_of(replica.raft.configuration), replica.raft.leader or replica.replica_id}
         listed = self._registry.metadata.shards.get(replica.shard)
@@ -245,8 +246,8 @@ class LogRefill:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def _offer_log(self, replica: Replica) -> None:
-        """Tells the peers where the replica's log ends. The replica has no state machine, so a peer has to fetch its
-        entries and become the leader.
+        """Offers the replica's log to its peers, by telling them where it ends. The replica cannot lead without a state
+        machine, so a peer must fetch its entries and lead instead.
         """
         log_end = replica.raft.log.last_term, replica.raft.last_index
         for peer in self._peers(replica):
@@ -271,10 +272,10 @@ class LogRefill:
         refill.helps_until_tick = self._timers.now + HELP_TICKS
 
     def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
-        """Serves `LOG_SPANS`: returns the spans that a local replica holds after the sender's commit index.
+        """Serves `LOG_SPANS`: returns the spans that the addressed replica holds after the sender's commit index.
 
-        If that replica leads, it also records where the sender's log ends. Otherwise, if the sender lacks entries, the
-        replica runs a refill of its own for `HELP_TICKS`, because the repair may need its log.
+        A leader also records where the sender's log ends. Any other replica helps a sender whose log is incomplete: for
+        `HELP_TICKS` it fetches entries from its peers too, because the repair may need its log.
         """
         spans = [span for span in spans_in(self._log_pieces(request.shard, request.to)) if span.last > request.commit]
         response = LogSpans([_fields_of(span) for span in spans[:SPANS_MAX]])
@@ -302,7 +303,9 @@ class LogRefill:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _read(self, pieces: list[ReplicaLog], span: TermSpan) -> list[LogEntry]:
-        """Reads the first page of `span` from whichever of `pieces` holds it. The list is empty if none does."""
+        """Reads a size-limited batch of entries from the start of `span`, out of the log or remnant in `pieces` that
+        holds them. The list is empty if none does.
+        """
         return read_span(pieces, span, self._env.settings.raft.committed_bytes_max_per_ready)
 
     def _refill_of(self, replica: Replica) -> _Refill:
@@ -319,7 +322,7 @@ class LogRefill:
 
 
 def _stateless_ahead(refill: _Refill) -> dict[ReplicaId, LogEnd]:
-    """Returns where the log ends for each peer that has no state machine and is ahead of the replica of `refill`."""
+    """Returns the log ends of the peers that have no state machine but a newer log than `refill.replica`."""
     own = refill.replica.raft.log.last_term, refill.replica.raft.last_index
     return {peer: end for peer, end in refill.stateless_ends.items() if end > own}
 

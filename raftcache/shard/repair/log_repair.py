@@ -74,7 +74,7 @@ class LogRepair:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
 
     def _report_damage(self) -> None:
-        """Emits `log_damaged` for each new finding, and keeps the last one as `problem`."""
+        """Emits a `log_damaged` event for each new corruption in the WAL, and describes the last in `problem`."""
         for damage in self._wal.damage:
             self.problem = f"its log is being repaired: {damage}"
             self._observer.event("log_damaged", file=damage.path, reason=str(damage))

@@ -57,16 +57,17 @@ FILE_BYTES: Final = 256 << 10
 At the default rate, a pass over 1,000 empty shards then takes about ten minutes.
 """
 STEP_NS: Final = 2 * NS_PER_MS
-"""The longest time for which one step reads live records. The event loop waits for the disk at each page that is not
-cached.
+"""The time limit of one step of reading live records. It is short, because each uncached page blocks the event loop
+until the disk has read it.
 """
 LOOP_PERCENT_MAX: Final = 5
 """The largest share of the event loop's time that reading live records may take, in percent. That is enough for about
 10,000 cached records a second.
 """
 VERIFIER_BYTES: Final = 32 << 20
-"""The bytes that the scrub charges to its rate limit for starting a verifier process. A start takes 170 ms, or 1 % of a
-core at the default rate. A state below 1 MiB needs no process, and is charged in proportion to its size.
+"""The cost of starting a process that verifies a checkpoint, as bytes charged to the scrub's rate limit. A start takes
+170 ms, so at the default rate these starts use at most 1 % of a core. A state below 1 MiB needs no process, and is
+charged in proportion to its size.
 """
 PLANNED_PERCENT: Final = 75
 """The percentage of `scrub_pass_ms` that a pass is planned to take. The rest is for waiting and for data that grows."""

@@ -48,7 +48,9 @@ class SlotDiff:
         return hashes
 
     def report(self, shard: ShardId, index: Index, members: list[ReplicaId]) -> None:
-        """Emits an event with the slots in which these replicas differed at `index`, if all of them send their hashes."""
+        """Asks the replicas `members` for their slot hashes as of `index`, and emits an event that lists the slots that
+        differ. It emits nothing unless all of them send hashes.
+        """
 
         def on_done(responses: dict[NodeId, list[int] | RaftCacheError | None]) -> None:
             tables = [hashes for hashes in responses.values() if isinstance(hashes, list)]

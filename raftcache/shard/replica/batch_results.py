@@ -14,8 +14,8 @@ from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, R
 
 
 def match_results(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
-    """Returns one result per request, in order. If only a part of the entry is applied, the list covers only the
-    requests that have their results.
+    """Matches the `results` of a log entry to its `requests`, and returns one result per request, in order. If the
+    entry is only partly applied, the list covers only the first requests.
     """
     reader = _ResultReader(results, shard)
     found: list[Result | Unavailable] = []

@@ -13,7 +13,7 @@ from raftcache.raft.ready import RaftRole
 
 @dataclass(slots=True)
 class ReplicaSpace:
-    """How much space a replica's state takes, and which writes the replica refuses, as leader, for lack of space."""
+    """The size of a replica's state, and which writes the replica refuses for lack of space when it leads."""
 
     state_bytes: int = 0
     """The size of the live state, as `flusher` last measured it."""
@@ -29,8 +29,8 @@ class ReplicaSpace:
 
 @dataclass(slots=True)
 class ElectionHistory:
-    """One replica's last observed Raft role and leader, how they came about, and how often they have changed. It feeds
-    the events and metrics about elections. `election_events` writes all fields.
+    """What the events and metrics about elections need to know of one replica: its last observed Raft role and leader,
+    and counts of campaigns and leader changes. `election_events` writes all fields.
     """
 
     role: RaftRole = RaftRole.FOLLOWER
@@ -42,7 +42,7 @@ class ElectionHistory:
     by_transfer: bool = False
     """Whether a leader transfer started the replica's last campaign."""
     leader_changes: int = 0
-    """How often `leader` has changed, also to or from none. It feeds a metric."""
+    """How often `leader` has changed, including changes to or from `NO_REPLICA`. It feeds a metric."""
     campaigns: int = 0
     """How often the replica has campaigned; pre-votes do not count. It feeds a metric."""
 
@@ -55,4 +55,4 @@ class TransferAttempts:
     by_target: dict[ReplicaId, int] = field(default_factory=dict)
     """How often each voter was told to take over in `term`. If the replica still leads, all these attempts failed."""
     to_preferred_at_ns: int = 0
-    """When the last transfer to the shard's preferred replica began, on the monotonic clock."""
+    """When the last transfer to the shard's preferred leader began, on the monotonic clock."""

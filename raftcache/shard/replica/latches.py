@@ -34,8 +34,8 @@ class Latches(WriteGate):
             self.by_slot[slot] = latch
 
     def may_overtake(self, request: Request) -> bool:
-        """Returns whether `request` may overtake the writes that a latch blocks. The latch holder's own write may. So
-        may a renewal of sliding TTLs, because the holder's read may need it.
+        """Returns whether `request` may overtake the writes that a latch blocks. Two kinds may: the write of the
+        transaction that holds the latch, and a renewal of sliding TTLs, which that transaction's reads may need.
         """
         if request.latch is not None:
             return self.by_slot.get(request.slot) is request.latch

@@ -329,7 +329,9 @@ class PendingReads:
         return isinstance(result, GetResult) and result.entry is None
 
     def _refuse_unknown(self, request: Request) -> None:
-        """Refuses a stale read that may miss acknowledged writes. If a leader is known, the router retries it there."""
+        """Refuses a stale read because the replica has heard from no leader since it started, and so cannot tell
+        whether it lacks acknowledged writes. If a leader is known, the router retries the read there.
+        """
         unknown = Unavailable(
             f"this node has heard from no leader of shard {self._shard} since it started, "
             "so it cannot tell whether it is missing keys",

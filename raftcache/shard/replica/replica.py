@@ -46,9 +46,9 @@ four times what a leader has in flight to a follower, and about 0.1 s of work.
 STEPS_PER_TURN = 8
 """The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
 WORK_PER_LOG_BYTE = 128
-"""The bytes of apply work that count as one byte of log towards the next checkpoint. An entry counts as `max(size, work
-WORK_PER_LOG_BYTE)`. So the default of `storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds
-to replay however small the entries are.
+"""Makes entries that are small but costly to apply bring the next checkpoint closer. An entry counts as `max(size, work
+/ WORK_PER_LOG_BYTE)` bytes of log, where `work` is its cost in a `WorkBudget`. So the default of
+`storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds to replay.
 """
 
 
@@ -80,7 +80,7 @@ class Replica:
         self.stopped = ""
         """Why the replica has stopped, or "" while it runs. It never runs again: a rebuild makes a new `Replica`."""
         self.rebuilding = False
-        """Whether the replica has stopped only until its state is rebuilt, and not because of a bug."""
+        """Whether the replica was stopped in order to rebuild its state, rather than by a bug."""
         self.rebuilds_from_peers = False
         """Whether the pending rebuild discards the checkpoint too, and gets a snapshot from the leader."""
 
@@ -111,7 +111,7 @@ class Replica:
         """The cost so far of applying the first entry of `unapplied`, in the bytes that a `WorkBudget` counts."""
         self._pauses_between_entries = False
         self._when_applied: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
-        """An index, and the function to call when exactly the entries up to it are applied."""
+        """A log index, and the function to call after its entry is applied and before the next one is."""
 
         self.idle_ticks = 0
         """For how many ticks in a row the replica has been active and had nothing to do."""
@@ -121,7 +121,7 @@ class Replica:
         self._activity = env.activity
         self.commands_applied = 0
         self.requests_received = 0
-        """The number of reads and writes that were queued here. The balancer takes it for the replica's load."""
+        """The number of reads and writes that were queued here. The balancer measures the replica's load by it."""
         self.slot_sampler = SlotSampler(self.replica_id)
         self._reported_log_regressions = 0
 
@@ -161,8 +161,8 @@ class Replica:
 
     @property
     def is_open(self) -> bool:
-        """Whether the replica has a state machine that is neither filling nor closed. While this is False, the leader
-        must not change keys on its own.
+        """Whether the replica has a state machine, and is neither a filling child nor a closed parent of a split. While
+        this is False, the leader must not change keys on its own.
         """
         return self.machine is not None and self.machine.is_open
 
@@ -189,7 +189,7 @@ class Replica:
         self.raft.config = replace(self.raft.config, push_commits=push)
 
     def has_new_log_regressions(self) -> bool:
-        """Returns whether the Raft core has found a log that lost acknowledged entries since the last call."""
+        """Returns whether, since the last call, Raft has found that a replica lost entries it had acknowledged."""
         before, self._reported_log_regressions = self._reported_log_regressions, self.raft.log_regressions
         return self.raft.log_regressions > before
 
@@ -200,8 +200,8 @@ class Replica:
         self.stopped = reason
 
     def stop_for_rebuild(self, reason: str, *, from_peers: bool) -> None:
-        """Marks the replica as stopped until its damaged state machine is rebuilt from its own checkpoint and log,
-        or with `from_peers` from a snapshot of its leader.
+        """Marks the replica as stopped until its damaged state machine is rebuilt. The rebuild uses a snapshot from the
+        leader if `from_peers` is set, and otherwise the replica's own checkpoint and log.
         """
         self.stopped, self.rebuilding, self.rebuilds_from_peers = reason, True, from_peers
 
@@ -297,7 +297,7 @@ class Replica:
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the requests that are queued and not yet started, so that they can go to another leader.
-        Reads are included only if `needs_reroute` is True, because a follower can serve them too.
+        Reads stay, because a follower can serve them, unless `needs_reroute` is True.
         """
         refused = self.needs_reroute
         if not (self.writes.has_queued or self.writes.has_set_aside or refused):
@@ -402,7 +402,9 @@ class Replica:
                 self.traces.finish(entry.index)
 
     def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
-        """Counts the keys that `entry` has evicted or expired. All replicas apply it, so only its proposer counts."""
+        """Counts the keys that `entry` has evicted or expired. Only the replica that proposed it does so; otherwise
+        each key would count once per replica.
+        """
         table = machine.table
         if entry.term == self.clock.synced_term:
             for namespace, count in table.evicted.items():
@@ -413,27 +415,27 @@ class Replica:
         table.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
-        """Sets whether `apply` ends its turn after each entry, because a flush can begin only between entries."""
+        """Sets whether `apply` returns after each entry, so that a flush can begin. None can begin mid-entry."""
         self._pauses_between_entries = pause
 
     def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:
-        """Calls `function` from within `apply`, when exactly the entries up to `index` are applied. This replaces an
-        earlier call that still waits.
+        """Has `apply` call `function` after the entry at `index` and before the next one. This replaces any callback
+        that is still pending.
         """
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
-        """Restarts the count of log bytes applied since the last checkpoint, which is now the one at `index`."""
+        """Handles a new checkpoint at `index`: `checkpoint_log_bytes` now counts only the entries after it."""
         self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 
     def replace_machine(self, machine: StateMachine) -> None:
-        """Switches to a state machine restored from a snapshot, and drops the queued entries, which it includes."""
+        """Switches to a state machine restored from a snapshot. Drops the unapplied entries: the snapshot covers them."""
         self.machine = machine
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
-        """Releases the reads whose read index is now applied, and updates the staleness."""
+        """Unblocks the reads whose read index is now applied, and updates how stale this replica's state may be."""
         self.reads.on_applied(self.raft.applied)
         self._update_staleness()
 

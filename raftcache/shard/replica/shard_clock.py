@@ -30,26 +30,28 @@ class ShardClock:
         """Starts the estimate at the state machine's time `clock_ms`, as of the monotonic time `now_ns`."""
         self._base_ms, self._base_ns = clock_ms, now_ns
         self._base_term = Term(0)
-        """The term of the leader whose time the estimate continues, or 0 if that is unknown."""
+        """The term of the leader that supplied the estimate's starting point, or 0 if that is unknown."""
         self.log_term = Term(0)
         """The term of the last entry that was appended since the replica was opened."""
         self.last_leader_time: tuple[int, int] | None = None
-        """The last shard time (in ms) that a leader gave in its own term, and the monotonic clock (in ns) at that
-        moment; None if there was none. Entries of older terms and snapshots do not change it.
+        """The last shard time that came from a current leader, as `(shard time in ms, local monotonic time in ns)`, or
+        None. Times from snapshots, or from entries of older terms, do not count.
         """
         self.synced_term = Term(0)
         """The last term in which this replica led and agreed the shard time with the voters; see `clock_sync`."""
         self.day_offsets_ms = (0, 0)
-        """On a leader, the offsets from the monotonic clock to the earliest and the latest possible time of day."""
+        """What a leader adds to its monotonic clock to get a lower and an upper bound on the wall-clock time."""
 
     @property
     def has_leader_time(self) -> bool:
-        """Whether a leader has given the shard time since the node started. If not, the estimate lacks the downtime."""
+        """Whether this replica has learned the shard time from a leader since the node started. Until then, its
+        estimate does not include the time for which the node was down.
+        """
         return self.last_leader_time is not None
 
     def leader_time_ms(self, now_ns: int) -> int:
-        """Returns the shard time that a leader last gave, plus the time since then, or 0 if none did. Unlike `now_ms`,
-        it may be ahead of the log.
+        """Returns `last_leader_time` advanced to `now_ns`, or 0 if no leader has given the time. Unlike `now_ms`, it
+        may be ahead of the log.
         """
         return (
             0

@@ -72,7 +72,9 @@ class Staleness:
             self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Updates `caught_up_ns`. After a pause of the process it requests a read index, unless one is outstanding."""
+        """Updates `caught_up_ns`. If the process was paused, it requests one read index at a time, to learn whether the
+        replica is still caught up.
+        """
         self._refresh(now_ns)
         if self.unsure_after_pause and not self._requested_ns:
             with contextlib.suppress(Unavailable, Overloaded):
@@ -101,7 +103,9 @@ class Staleness:
         return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // NS_PER_MS
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
-        """Notes that a caught-up replica quiesces. Meanwhile, `caught_up_ns()` says when it was last caught up."""
+        """Suspends tracking when a caught-up replica quiesces. Until `unquiesce`, the callback `caught_up_ns` says when
+        it was last caught up.
+        """
         self._quiesced_caught_up_ns = caught_up_ns
 
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
@@ -117,7 +121,7 @@ class Staleness:
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:
-        """Notes that the process is running, and sets `unsure_after_pause` if it was paused before. Call it before
+        """Sets `unsure_after_pause` if the time since the last call shows that the process was paused. Call it before
         sending or trusting a commit index.
         """
         if self._running_ns and now_ns - self._running_ns > self._pause_ns:

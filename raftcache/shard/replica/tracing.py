@@ -124,9 +124,9 @@ class TracingSubmitter:
         forwarded: bool = False,
         limit: TokenBucket | None = None,
     ) -> None:
-        """`limit` bounds the rate of spans, because callers decide what is sampled, and a span costs several times as
-        much as its request. With `forwarded`, the requests come from another node, and get a span only if they have a
-        trace context.
+        """`limit` bounds the rate of spans. Clients could otherwise have every request sampled, and a span costs
+        several times as much as its request. With `forwarded`, the requests come from another node, and get a span only
+        if they have a trace context.
         """
         self._clock = clock
         self._forwarded = forwarded
@@ -134,12 +134,12 @@ class TracingSubmitter:
         self._node = node
         self._tracer = tracer
         self._traced: dict[str, int] = {}
-        """The number of traced requests under each parent span, by its `traceparent`. A parent that is not sampled is
-        set to `REQUESTS_PER_PARENT_MAX`, so that the rest of its batch is skipped.
+        """The number of traced requests under each parent span, by its `traceparent`. If a request is not sampled, its
+        parent's count jumps to `REQUESTS_PER_PARENT_MAX`, so that the rest of the batch is not traced either.
         """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Submits `requests`, and starts a span for each sampled one that ends when its reply is delivered."""
+        """Submits `requests`. Each sampled request gets a span, which ends when its reply is delivered."""
         spans: dict[int, Span] = {}
         name, limit = SPAN_FORWARDED if self._forwarded else SPAN_GATEWAY, self._limit
         if limit is not None:

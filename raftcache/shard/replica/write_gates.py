@@ -76,7 +76,7 @@ class ClockGate(WriteGate):
 
 
 class EvictionGate(WriteGate):
-    """Blocks all writes but evictions and the commands of a split while eviction has fallen behind."""
+    """Blocks writes while eviction is lagging. Evictions and the commands of a split still pass."""
 
     def __init__(self) -> None:
         self.behind = False
@@ -98,7 +98,7 @@ class SplitGate(WriteGate):
         self.blocks_all = False
         """Whether the split is in its last step, during which nothing else may enter the log."""
         self.changed_bytes_max = 0
-        """The `SplitCopyTracker.changed_bytes` from which writes wait, or 0 if there is no limit."""
+        """Writes wait once this many bytes of changed records are still to be copied. 0 means no limit."""
         self.is_removed = False
         """Whether the split has ended, so that the gate never blocks again."""
         self._raft = raft

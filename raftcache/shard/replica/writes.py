@@ -45,7 +45,7 @@ from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
-`limits.value_bytes_max`. It keeps costly entries short, because the next entry waits for them.
+`limits.value_bytes_max`. Large replies make an entry slow to apply, which delays the next entry.
 """
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 """The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
@@ -113,7 +113,7 @@ class PendingWrites:
 
     @property
     def has_set_aside(self) -> bool:
-        """Whether any writes wait for clients to drop keys from their caches."""
+        """Whether any writes are set aside until clients have dropped the written keys from their caches."""
         return self._key_gate is not None and self._key_gate.has_waiting()
 
     def resume(self, writes: list[Request]) -> None:
@@ -126,11 +126,13 @@ class PendingWrites:
             self.enqueue(write)
 
     def _is_urgent(self, request: Request) -> bool:
-        """Returns whether `enqueue` puts this write ahead of the ordinary ones, which may be waiting for it."""
+        """Returns whether this write, such as an eviction, is queued ahead of ordinary writes. Those may be blocked
+        until it is applied.
+        """
         return self._types_ahead_of(request) is not None
 
     def _reclaim_set_aside(self) -> None:
-        """Takes the writes that wait for the caches of clients back into the queue, in the order of their arrival."""
+        """Moves the writes that the key gate has set aside back into the queue, in the order of their arrival."""
         if self._key_gate is not None and self._key_gate.has_waiting():
             unproposed = {*self._queue, *self._key_gate.take_all()}
             self._queue = deque([each for each in self._pending.at_replica(self._raft.id) if each in unproposed])
@@ -145,7 +147,7 @@ class PendingWrites:
         return self._eviction_gate.behind
 
     def set_evictions_only(self, behind: bool) -> None:
-        """Holds back all writes but evictions if eviction has fallen `behind`, and otherwise lets them pass again."""
+        """Sets whether eviction is lagging (`behind`). While it is, all writes but evictions are held back."""
         self._eviction_gate.behind = behind
         self.add_gate(self._eviction_gate)
 
@@ -165,7 +167,9 @@ class PendingWrites:
             self._insert_behind(request, ahead)
 
     def _types_ahead_of(self, request: Request) -> tuple[type[Operation], ...] | None:
-        """Returns the types of operation that `request` must not overtake in the queue, or None if it goes last."""
+        """Returns the types of operation that keep priority over the urgent write `request`. Returns None for an
+        ordinary write, which goes to the end of the queue.
+        """
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
@@ -176,7 +180,7 @@ class PendingWrites:
         return None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
-        """Inserts `request` behind the writes of an `urgent` type at the front of the queue."""
+        """Inserts `request` at the front of the queue, but after any leading writes whose type is in `urgent`."""
         position = 0
         while position < len(self._queue) and isinstance(self._queue[position].operation, urgent):
             position += 1
@@ -290,8 +294,8 @@ class PendingWrites:
     def _refuse_unencodable(self, batch: list[Request]) -> None:
         """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.
 
-        The gateway checks what clients send. If it misses a number that is too large for its field, that fails one
-        request and does not stop the replica.
+        This is a safeguard in case the gateway's validation misses something, such as a number too large for its field.
+        Only that request then fails, and the replica keeps running.
         """
         good = []
         for request in batch:
@@ -314,7 +318,9 @@ class PendingWrites:
     # --- From the log to the replies ----------------------------------------------------------------------------------
 
     def batches_in(self, entries: list[LogEntry]) -> list[list[Request]]:
-        """Returns the list of requests of each of `entries` that this replica has proposed and not yet applied."""
+        """Returns the requests that wait for `entries` to be applied, as one list per entry. It skips entries that this
+        replica did not propose.
+        """
         if not self._proposed:
             return []
         found = [self._proposed.get((entry.index, entry.term)) for entry in entries]
@@ -383,7 +389,9 @@ class PendingWrites:
                 self._pending.fail(request, Unavailable(why), self._shard)
 
     def drop_replied(self) -> None:
-        """Forgets queued writes that have had their reply, and proposals of older terms that nobody waits for."""
+        """Forgets queued writes that have already been replied to. It also forgets proposals of older terms that nobody
+        waits for.
+        """
         self._queue = deque([request for request in self._queue if not request.replied])
         for position, batch in list(self._proposed.items()):
             if position[1] != self._raft.term and all(request.replied for request in batch):

@@ -40,8 +40,8 @@ REPLY_BYTES_MAX = 4 << 20
 WRITE_REPLY_BYTES_MAX = 64 << 20
 """Once the results of one payload exceed this size, further results that carry values are replaced by errors.
 
-A sender plans for at most half this size. But a retried write gets the result that its session has saved, and the
-sender cannot know how large that result is.
+The sender keeps the expected results below half of this. A retried write can still exceed it: it returns the result
+saved in its session, whose size the sender cannot know.
 """
 
 
@@ -73,9 +73,10 @@ def encode_requests(
 def decode_requests(
     payload: bytes, now_ns: int, is_congested: Callable[[], bool] = lambda: False
 ) -> tuple[ShardId, list[Request]]:
-    """Returns the shard and the requests of a payload.
+    """Decodes the requests that another node has forwarded, and returns `(shard, requests)`.
 
-    Each request is `local_only`, and its `token` is its position in the list. All share one `ResponseBudget`.
+    Each request is `local_only`, and its `token` is its position in the list. All share one `ResponseBudget`, which
+    gets `is_congested`.
 
     Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
@@ -105,9 +106,10 @@ def decode_requests(
 
 
 def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> bytes:
-    """Encodes the replies to one payload of forwarded requests, in the order of the requests. While they exceed
-    `bytes_max`, the last remaining read result is replaced by an error that asks for a retry. The first read result is
-    always kept.
+    """Encodes the replies to one payload of forwarded requests, in the order of the requests.
+
+    To fit into `bytes_max`, it replaces read results, last first, by errors that ask for a retry. The first read result
+    is always kept.
     """
     ordered = sorted(replies, key=_position)
     bodies = [encode_outcome(reply.result) for reply in ordered]
@@ -149,7 +151,9 @@ class ForwardedReplySink:
     def __init__(
         self, shard: ShardId, expected: int, respond: Callable[[bytes], None], on_buffered: Callable[[int], None]
     ) -> None:
-        """`on_buffered` is called with each change in the buffered bytes, which is negative when they are sent."""
+        """`expected` is the number of replies to wait for. `on_buffered(delta)` reports each change in the bytes of
+        buffered replies; `delta` is negative when they are sent.
+        """
         self._shard = shard
         self._expected = expected
         self._respond = respond

@@ -39,10 +39,10 @@ class KeySampler:
         self._counts: dict[NamespacedKey, int] = {}
         self._operations = 0
         self._last_sample = 0
-        """The position in this window, counted from 1, of the last operation that was sampled."""
+        """The last operation that was sampled, counted from 1 at the start of the current time window."""
         self._next_sample = 1
-        """The position in this window of the next operation to sample. Invariant: it is above `_operations` between
-        calls.
+        """The next operation to sample, counted from the start of the current time window. Invariant: it is above
+        `_operations` between calls.
         """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:

@@ -24,7 +24,7 @@ from raftcache.statemachine.operations import ObserveLock
 
 WAIT_MS_MAX: Final = 1000
 """The longest time for which one request waits for a lock; the caller then sends another. It is about an election
-timeout, because a longer silence would hide a node that is cut off.
+timeout, so that the caller soon notices if its node is cut off.
 """
 
 
@@ -40,8 +40,8 @@ class LockWaiter:
     def is_over(self, holder: int, revision: int) -> bool:
         """Returns whether the wait is over, given that the lease `holder` (0 for none) holds the lock at `revision`.
 
-        A request with a lease waits until no older lease holds the lock. One without waits until the fencing token
-        differs from the one that it knows.
+        A request that names a lease waits until no older lease holds the lock. Any other request waits until the lock's
+        fencing token differs from its `known_token`.
         """
         lease, known = self.observe.lease, self.observe.known_token
         if lease:

@@ -85,8 +85,8 @@ not served. Results of writes may exceed the limit; the transport drops response
 
 
 class Router:
-    """Takes each request to a replica that can serve it, or *parks* it until its shard has a leader. There is one per
-    node, used only on the event loop.
+    """Takes each request to a replica that can serve it, or *parks* it until its shard has a leader. Requests for
+    another node are forwarded in batches, called *payloads*. There is one router per node, used only on the event loop.
     """
 
     def __init__(
@@ -113,20 +113,20 @@ class Router:
         self._parked: dict[ShardId, list[Request]] = {}
         """Requests that wait for a leader, by the shard at which they were tried last."""
         self._awaiting_open: dict[ShardId, list[Request]] = {}
-        """The requests that wait for a filling child that this node leads, by that child."""
+        """For each filling child that this node leads, the requests that wait for it to open."""
         self._due: set[ShardId] = set()
         """The shards whose parked requests the next turn retries, because there is news of their leader."""
         self._tried: set[ShardId] = set()
-        """The shards that have had their one extra retry since the last tick. Without this limit, nodes with wrong
-        leader hints could retry in a busy loop.
+        """The shards whose parked requests `retry_soon` has retried since the last tick. Each gets only one such retry
+        per tick, or else nodes with wrong leader hints could retry in a busy loop.
         """
         self._deferred: list[Request] = []
         """Forwarded requests that the next tick sends again: reads that the other node was too congested to serve, and
         writes that must wait for a recall.
         """
         self._incomplete_response_bytes: dict[NodeId, int] = {}
-        """The bytes of buffered replies to forwarded requests, by the node that sent them. A reply is buffered until
-        all requests of the same payload have theirs.
+        """The bytes of buffered replies to forwarded requests, by forwarding node. A reply is buffered until all
+        requests that were forwarded with it are answered too.
         """
         self.lock_waits = LockWaits(registry, ready_queue)
         self.overloaded = 0
@@ -223,9 +223,11 @@ class Router:
         return others
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
-        """Groups requests by shard. A request that names no shard goes to the shard of its session, if the cluster
-        metadata lists that shard or soon may. Otherwise it goes to the owner of its slot, or to shard -1 if the slot
-        has no owner.
+        """Groups requests by shard. A request goes to the first of these that applies:
+
+        - the shard that it names;
+        - the shard of its session, if the cluster metadata lists that shard or may list it soon;
+        - the owner of its slot, which is -1 if the slot has none.
         """
         owner, listed = self._registry.owner, self._registry.metadata.shards
         found: dict[ShardId, list[Request]] = {}
@@ -244,12 +246,12 @@ class Router:
         return found
 
     def _may_learn_of(self, shard: ShardId, request: Request) -> bool:
-        """Returns whether the write `request`, whose session belongs to `shard`, should wait for newer cluster
-        metadata.
+        """Returns whether this node may soon learn of the unknown `shard`, to which the session of the write `request`
+        belongs. If so, the write should wait for newer cluster metadata.
 
-        It should if `shard` is newer than all shards that this node knows, as just after a split. Any other shard would
-        report the session as expired, and leave the write's outcome unknown. The write waits for at most half of
-        `limits.leader_timeout_ms`, because its session may belong to another cluster.
+        That is the case if `shard` is newer than all known shards, as just after a split. If the write went to another
+        shard, that one would report the session as expired, and leave the outcome unknown. The write waits for at most
+        half of `limits.leader_timeout_ms`, because its session may belong to another cluster.
         """
         give_up_ns = request.retry_until_ns - self._settings.limits.leader_timeout_ns // 2
         return shard >= self._registry.metadata.next_shard and self._clock.monotonic_ns() < give_up_ns
@@ -298,8 +300,8 @@ class Router:
     def _keep_until_open(self, shard: ShardId, waiting: list[Request], now_ns: int) -> list[Request]:
         """Holds requests back until the child `shard` is open. Returns the split's own commands, which do not wait.
 
-        A request waits no longer than it would for a leader, because any client can name a filling child in a session
-        id.
+        A request waits only as long as it would wait for a leader. Otherwise any client could pile up requests here, by
+        naming a filling child in a session id.
         """
         passing = []
         for request in waiting:
@@ -326,16 +328,15 @@ class Router:
         return others
 
     def _refuse_if_full(self, replica: Replica, waiting: list[Request]) -> list[Request]:
-        """Refuses the writes for which there is no disk space or memory with `StorageFull`, and returns the other
-        requests.
+        """Refuses writes with `StorageFull` while disk space or memory is exhausted, and returns the other requests.
 
         These requests always pass:
         - reads;
-        - changes of the cluster metadata, because moving a replica away frees a full disk;
+        - changes of the cluster metadata, which are needed to move a replica off a full disk;
         - the command that opens a new shard, whose slots nobody serves until then.
 
-        Deletes pass while the log has space for them, because they shrink a full state. So does opening a session:
-        deletes need one, and the number of sessions is bounded.
+        Deletes pass while the log has room for them, because they free space. Opening a session then passes too,
+        because deletes need one and the number of sessions is bounded.
         """
         refusal = self._space_guard.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
         if not refusal:
@@ -375,8 +376,8 @@ class Router:
     # --- Forwarding ---------------------------------------------------------------------------------------------------
 
     def _forward_to_leader(self, shard: ShardId, leader: NodeId, waiting: list[Request], now_ns: int) -> None:
-        """Forwards requests to the node that leads `shard`. Writes that cannot be retried are sent in separate
-        payloads. They may wait at the leader for a recall, which would delay all other replies of their payload.
+        """Forwards requests to the node that leads `shard`. Writes that cannot be retried travel apart from the rest:
+        such a write may wait at the leader for a recall, and would then delay the replies to all requests sent with it.
         """
         unrepeatable = [request for request in waiting if _is_unrepeatable(request)]
         if unrepeatable:

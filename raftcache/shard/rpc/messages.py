@@ -72,9 +72,9 @@ class LatencyReport(NamedTuple):
     worst_ns: int
     """The highest latency of the last 30 s."""
     steady_ns: int = 0
-    """The shortest of the last few syncs, without the CPU time that the process used meanwhile."""
+    """The duration of the fastest of the last few syncs, minus the CPU time that the process used during it."""
     measured: bool = False
-    """Whether the log has been synced a few times since the node started. Before that it only looks fast."""
+    """Whether the log has been synced a few times since the node started. Until then, the latencies are too low."""
 
 
 class PeerHealth(Struct, frozen=True):
@@ -83,7 +83,7 @@ class PeerHealth(Struct, frozen=True):
     """
 
     accepts_leadership: bool = False
-    """Whether the node is willing to lead, and the replica that the request named is able to."""
+    """Whether the node is willing to take over as leader, and the replica that the peer asked about is able to lead."""
     latency: LatencyReport = LatencyReport(0, 0)
     """How long the node's log takes to make a write durable."""
     accepts_writes: bool = True
@@ -126,8 +126,8 @@ GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=200
 
 
 class DocumentChanges(Struct):
-    """The patches, or the whole document, that bring a node's cache of a replicated document to `epoch`. With neither,
-    it only announces that epoch.
+    """An update that brings a node's cached copy of a replicated document to `epoch`. It carries either patches or the
+    whole document. If it carries neither, it only announces that the epoch exists.
     """
 
     epoch: U64
@@ -141,7 +141,7 @@ PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)
 """Returns the changes of the cluster metadata after the given epoch, or None if the receiver has nothing newer."""
 
 PUSH_METADATA: Final = Rpc(3, DocumentChanges, int | None, timeout_ms=2000, request_bytes_max=None)
-"""Delivers changes of the cluster metadata. Returns the receiver's epoch if that is too old for the patches."""
+"""Delivers patches of the cluster metadata. A receiver too far behind to apply them responds with its epoch."""
 
 # --- Expiry, eviction and namespaces ----------------------------------------------------------------------------------
 
@@ -168,7 +168,7 @@ READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
 
 
 class KeysRead(Struct, array_like=True):
-    """The keys of one namespace that the sender has read, for the eviction order of `replica`."""
+    """Tells `replica` which keys of a namespace were read at the sender, so that it can update its eviction order."""
 
     replica: ReplicaId
     namespace: int
@@ -186,7 +186,9 @@ class EvictionOrderRequest(Struct):
     namespace: int
     from_start: bool
     reader: ReplicaId
-    """The sender's replica. After a split, two replicas on one node may copy the same order."""
+    """The replica that requests the order. The sending node alone would be ambiguous: after a split, two of its
+    replicas may copy the same order.
+    """
 
 
 ScoredKey = tuple[bytes, U8]
@@ -205,8 +207,8 @@ class EncodedReplicaUsage(Struct, array_like=True):
     applied_index: int
     allocation: QuotaAllocation
     counters: list[tuple[NamespaceTotals, U64, U64]]
-    """`(totals, missing bytes, missing keys)` for each namespace in `allocation`, in the same order. The last two are
-    the quota that a write lacked.
+    """`(totals, missing bytes, missing keys)` for each namespace in `allocation`, in the same order. The last two say
+    how much more quota a write would have needed.
     """
 
 
@@ -219,19 +221,19 @@ class NamespaceUsageReport(Struct, array_like=True):
 
 
 NAMESPACE_USAGE: Final = Rpc(141, bool, NamespaceUsageReport, timeout_ms=1500)
-"""Returns the receiver's statistics of all namespaces. If the request is True, only leaders are included."""
+"""Returns the receiver's statistics of all namespaces. A request of True limits them to the shards that it leads."""
 
 
 class SuspendedPart(Struct):
-    """The changes and locks that one shard reports for a suspended namespace."""
+    """One shard's report on its part of a suspended namespace: its count of changes, and the state of its locks."""
 
     namespace: int
     changes: int
-    """How often a key of the namespace has changed in this shard, other than by expiring."""
+    """The number of changes to the namespace's keys in this shard, not counting expiries."""
     locked_for_ms: int
     """How long the namespace's locks may still be held, or 0 if none is held."""
     revision: int
-    """The shard's revision, which none of the namespace's fencing tokens exceeds."""
+    """The shard's revision. It is an upper bound of the namespace's fencing tokens in this shard."""
 
 
 AdoptingShards = dict[ShardId, list[SuspendedPart]]
@@ -296,7 +298,9 @@ FETCH_HISTORY: Final = Rpc(12, HistoryRequest, HistoryResponse, timeout_ms=1000)
 """Returns a shard's recent changes for watchers, or None if the receiver has no replica that is caught up."""
 
 PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)
-"""Asks a shard's leader to announce each commit at once for a while, because watchers wait at a follower."""
+"""Asks a shard's leader to send each new commit index without delay, for a limited time. A follower requests this when
+it has watchers, so that they see changes promptly.
+"""
 
 # --- Consistency check ------------------------------------------------------------------------------------------------
 
@@ -330,8 +334,10 @@ class StateSummary(Struct, frozen=True):
 
 
 STATE_SUMMARY: Final = Rpc(8, StateSummaryRequest, StateSummary | None, timeout_ms=4000)
-"""Returns the summary of a replica's state once it has applied the given index, or None if it has no state to offer.
-The timeout is shorter than the interval between checks, so that they do not overlap.
+"""Returns a summary of a replica's state once the replica has applied the given index, or None if its state is
+unavailable.
+
+The timeout is shorter than the interval at which summaries are compared, so two comparisons never overlap.
 """
 
 
@@ -377,9 +383,10 @@ class LogSpansRequest(Struct):
     log_end: tuple[Term, Index]
     """The term and index of the sender's last entry."""
     commit: Index
-    """The sender's commit index. It needs no entries up to there."""
+    """The sender's commit index. The sender needs only entries after it."""
     log_incomplete: bool
-    """Whether the sender's own log lacks entries. If not, it asks only to help another replica."""
+    """Whether the sender's own log has lost entries. If False, the sender only helps to repair another replica's log.
+    """
 
 
 class LogSpans(Struct):
@@ -391,7 +398,7 @@ class LogSpans(Struct):
 
 
 LOG_SPANS: Final = Rpc(34, LogSpansRequest, LogSpans, timeout_ms=2000)
-"""Returns which entries a replica holds in its log, including those behind a damaged part."""
+"""Returns which entries a replica holds in its log, including those that come after a damaged part."""
 
 
 class LogEntriesRequest(Struct):
@@ -407,17 +414,19 @@ LOG_ENTRIES: Final = Rpc(35, LogEntriesRequest, list[tuple[Term, EntryKind, byte
 
 
 class LogOffer(Struct):
-    """Tells the replica `to` where the log of `sender` ends. The sender has no state machine and no leader."""
+    """Tells the replica `to` where the log of `sender` ends, so that `to` can fetch the entries that it lacks. A
+    replica sends it when it has lost its state machine and its group has no leader.
+    """
 
     shard: ShardId
     to: ReplicaId
     sender: ReplicaId
     log_end: tuple[Term, Index]
-    """The term and index of the sender's last entry. It votes only for a candidate that is at least as up to date."""
+    """The term and index of the sender's last entry. Only a candidate at least as up to date gets the sender's vote."""
 
 
 OFFER_LOG: Final = Rpc(36, LogOffer, None, timeout_ms=2000)
-"""Offers the log of a replica without a state machine to a replica that has one. The receiver fetches the entries that
+"""A replica that has lost its state machine offers its log to an intact replica. The receiver fetches the entries that
 it lacks, so that it can be elected.
 """
 

@@ -45,8 +45,8 @@ LAST_STEP_BATCHES: Final = 2
 batches (`EngineSettings.split_batch_bytes`).
 """
 SLOW_WRITES_BATCHES: Final = 1024
-"""A split slows writes at the latest when the records that it must copy again fill this many batches. Their keys then
-take some 20 MB of memory.
+"""A split must copy a record again if a write changes it. It throttles writes at the latest when this backlog fills
+this many batches. The backlog's keys then take some 20 MB of memory.
 """
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
 """A split is aborted when the records that it must copy again fill this many batches. That can happen while a child
@@ -54,16 +54,16 @@ does not respond.
 """
 SLOWING_NS_MIN: Final = 100 * NS_PER_MS
 SLOWING_NS_MAX: Final = 1_000 * NS_PER_MS
-"""A split stops slowing writes once a batch has been in flight for twice as long as the previous batch took. This
-timeout is clamped to `[SLOWING_NS_MIN, SLOWING_NS_MAX]`, and may fire one tick late.
+"""The longest time for which a split throttles writes while a child does not confirm a batch. The actual timeout is
+twice the previous batch's duration, clamped to `[SLOWING_NS_MIN, SLOWING_NS_MAX]`. It may fire one tick late.
 """
 PAUSE_NS: Final = 100 * NS_PER_MS
 """How long a split's last step may pause writes. After this timeout, which may fire one tick late, writes resume and
 the step is postponed.
 """
 SHORT_PAUSES: Final = 3
-"""The number of attempts at a split's last step that time out after `PAUSE_NS`. Each further attempt doubles the
-timeout, to allow for slow disks and distant nodes.
+"""A split's last step pauses writes. This many attempts at it have the timeout `PAUSE_NS`. Each further attempt doubles
+the timeout, to allow for slow disks and distant nodes.
 """
 PAUSE_NS_MAX: Final = 32 * PAUSE_NS
 PAUSE_AGAIN_NS: Final = 1_000 * NS_PER_MS
@@ -142,15 +142,19 @@ class SplitCopy:
         self._paced_until_ns = 0
         """The earliest time at which the rate limit `jobs.bytes-per-second` lets the pass send again."""
         self._due_bytes = 0
-        """The cost that the pass must send, regardless of the rate limit, before the next batch of changed records. It
-        is twice the cost of the last such batch, so the pass is faster than clients can add records.
+        """The cost of the records that the pass must still send before changed records get their next turn. It starts
+        at twice the cost of their last batch and ignores the rate limit, so that the pass outruns the clients' writes.
         """
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
-        """Writes wait once the cost of the changed records reaches this, as long as the children keep responding."""
+        """Clients' writes wait once the changed records reach this total cost. They do not while a child is
+        unresponsive.
+        """
         self._pauses = 0
         self._pause_began_ns = self._next_pause_ns = 0
         self._compared: Index | None = None
-        """The applied index at which the checksums in the last batch were computed, or None if it had none."""
+        """The parent's applied index when it sent its checksums for the children to compare. It is None if the latest
+        batch had no checksums.
+        """
         self._is_closing = False
 
     @property
@@ -214,10 +218,10 @@ class SplitCopy:
         self.advance()
 
     def advance(self) -> None:
-        """Continues the copy, unless a batch or the command to close the shard is in flight.
+        """Continues the copy, unless a batch or `CloseShard` is in flight. If the last step has paused writes for too
+        long, it resumes them.
 
-        The last step of the copy holds back the clients' writes. If that step takes too long, this method lets them go
-        on. Errors, such as a damaged record, go to the node's supervisor of replicas.
+        Errors, such as a damaged record, are passed to `lifecycle.on_error`, not raised.
         """
         if not self.is_started or self._gate.is_removed or self._is_closing or not self.is_current:
             return
@@ -281,8 +285,8 @@ class SplitCopy:
     # --- The last step ------------------------------------------------------------------------------------------------
 
     def _take_last_step(self) -> None:
-        """Sends the remaining changed records and the checksums, or proposes to close the shard if both children have
-        confirmed those. It does nothing until the shard's whole log is applied.
+        """Continues the last step, once the shard has applied its whole log. First it sends the remaining changed
+        records and the checksums. When both children have confirmed them, a later call proposes to close the shard.
         """
         applied = self._machine.applied_index
         if applied < self.replica.raft.last_index:
@@ -297,10 +301,10 @@ class SplitCopy:
         self._send_batch(batch, compare=not self._tracker.changed)
 
     def _on_close_ended(self, outcome: Result | RaftCacheError) -> None:
-        """Resumes the paused writes if the shard is still open after the proposal of `CloseShard` has ended.
+        """Handles the outcome of proposing `CloseShard`: if the shard is still open, the paused writes resume.
 
-        This is safe even if `outcome` leaves open whether the proposal will commit. `CloseShard` can only take effect
-        before the resumed writes in the log, and the closed shard then refuses them.
+        This is safe even if the proposal commits later. It then precedes the resumed writes in the log, so the closed
+        shard refuses them.
         """
         self._is_closing = False
         if self._machine.is_open:

@@ -22,9 +22,11 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.declaration import Rpc
 
 PERIOD_TICKS: Final = 300
-"""The length of one sampling period, which is 30 s with the default tick."""
+"""The length of one period of sampling the load on a shard's slots: 30 s with the default tick."""
 SAMPLES_MIN: Final = 32
-"""The fewest samples from which a split point is chosen. They stand for about 1,000 operations."""
+"""The fewest sampled operations needed to choose a split point by load. It takes about 1,000 operations to collect
+them.
+"""
 KEY_BYTES: Final = 48
 """The bytes that are assumed for a record's key and for its entry in a page of the database."""
 
@@ -63,8 +65,8 @@ SLOT_SAMPLES: Final = Rpc(109, ShardId, dict[int, int], timeout_ms=500)
 
 
 def halve(weights: Mapping[int, int], *, lo: int, hi: int) -> SplitPoint:
-    """Returns the point that divides the `weights` of the slots `[lo, hi)` most evenly. Of equally good points it
-    returns the one that divides the slots most evenly.
+    """Returns the point that splits the slots `[lo, hi)` into two parts of nearly equal weight. `weights` maps each
+    slot to its weight. In a tie, it prefers equal numbers of slots.
     """
     by_slot = [weights.get(slot, 0) for slot in range(lo, hi)]
     below = [0, *accumulate(by_slot)]  # `below[n]` is the weight of the first n slots.
@@ -94,7 +96,7 @@ class SplitPointFinder:
         self._registry = registry
 
     def end_period(self) -> None:
-        """Starts a new sampling period at all replicas of this node. It is to be called every `PERIOD_TICKS`."""
+        """Makes each local replica start a new period of sampling the load on its slots. Call it every `PERIOD_TICKS`."""
         for replica in self._registry.replicas.values():
             replica.slot_sampler.end_period()
 

@@ -39,8 +39,8 @@ from raftcache.statemachine.operations import AbortSplit, Result
 from raftcache.statemachine.split import open_commands
 
 REPEAT_EVERY_TICKS: Final = 3
-"""The retry interval, in ticks, of a closed shard's leader. Each retry opens the children that have not responded, and
-tells all nodes that the shard is closed.
+"""The ticks between two attempts of a closed parent's leader to finish its split. Each attempt opens the children that
+have not responded, and tells all nodes that the parent is closed.
 """
 PROGRESS_EVERY_TICKS: Final = 10
 PROGRESS_STEP_PERCENT: Final = 2
@@ -59,7 +59,7 @@ class ChildOpenProgress:
     """The next tick at which the leader tells the children to open, and tells all nodes that the parent is closed."""
     opened: set[ShardId] = field(default_factory=set)
     split_copy: SplitCopy | None = None
-    """The copy that closed the shard, or None if another leader made it."""
+    """The finished split copy of the shard, or None if an earlier leader did the copying and closed the shard."""
 
 
 class Splitter:
@@ -142,7 +142,9 @@ class Splitter:
             self._context.ready_queue.add(replica)
 
     def _step(self, replica: Replica, split: Split) -> None:
-        """Advances `split` at a replica of its parent. A follower only updates the routes once the parent is closed."""
+        """Takes the next step of `split` at `replica`, which belongs to the parent shard. A follower does nothing
+        except route the parent's slots to the children once the parent is closed.
+        """
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} has no state"
         if not machine.is_open:
@@ -159,7 +161,9 @@ class Splitter:
     # --- Before the shard closes --------------------------------------------------------------------------------------
 
     def _copy_or_abort(self, replica: Replica, machine: StateMachine, split: Split) -> None:
-        """Starts or continues the copy of an open shard, or proposes to abort the split if it is cancelled or failed."""
+        """Starts or continues copying the parent into its children. If the split is cancelled or has failed, it
+        proposes an `AbortSplit` instead.
+        """
         shard, metadata = replica.shard, self._registry.metadata
         if (split_copy := self.split_copies.get(shard)) is None:
             if machine.namespaces.allocation.next_number < metadata.namespaces.next_number:
@@ -238,7 +242,8 @@ class Splitter:
         record: Callable[..., ClusterMetadata],
         on_recorded: Callable[[], None] = lambda: None,
     ) -> None:
-        """Applies `record` to the cluster metadata, and calls `on_recorded` if that succeeds.
+        """Records a step of the split of `shard` in the cluster metadata. The function `record` makes the change, and
+        `on_recorded` is called if the update succeeds.
 
         It does nothing while an earlier update for `shard` is in flight. A failed update is not retried here, so the
         caller must call again.

@@ -29,8 +29,8 @@ from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
 
 BACKUPS_MAX: Final = 2
-"""The most backups with copies on one node: one that runs, and one that was interrupted. A third replaces the one that
-has been idle longest.
+"""The most backups that may hold copies on one node. Two allow for a running backup and an interrupted one. A third
+replaces the one that has been idle longest.
 """
 KEEP_NS: Final = 600_000 * NS_PER_MS
 """For how long copies are kept after a backup's last request, so that an operator can resume it."""
@@ -57,7 +57,7 @@ class HeldBackupCopy:
     bytes_per_second: int = 0
     """How fast the backup wants the state to be copied; 0 means as fast as for a snapshot."""
     taken_ns: int = 0
-    """The time at which the copied state was fixed. It also serves as the copy's id."""
+    """The monotonic time at which the state was captured. It also serves as the copy's id."""
     outcome: BackupCopy | RaftCacheError | None = None
     """The finished copy, the error with which it failed, or None while it is pending."""
 
@@ -81,7 +81,7 @@ class BackupCopies:
         self._copy_due_ns = 0
 
     def tick(self) -> None:
-        """Frees the copies of idle backups, fails copies if the disk is full or stuck, and begins the next one."""
+        """Frees the copies of idle backups, fails copies if the disk is full or stuck, and starts the next copy."""
         for backup, heard_ns in list(self._last_request_ns.items()):
             if self._clock.monotonic_ns() - heard_ns > KEEP_NS:
                 self._release(backup)

@@ -45,24 +45,24 @@ That covers writes of 6.5 MB/s during the 20 minutes that a snapshot of 10 GiB m
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
 VISIT_ALL_EVERY_TICKS = 10
-"""The ticks between two checks of all replicas, including quiesced ones, whose idle databases may need a checkpoint
-before they can be closed.
+"""The ticks between two checks that include the quiesced replicas. An idle database may need a checkpoint before it can
+be closed.
 """
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 RETAINED_DIVISOR = 8
 """A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 FLUSH_BYTES_FACTOR = 32
-"""Flushing a memtable may grow the database's file by this many times the memtable's size. In a large state, a small
-record takes 256 bytes in memory and two new pages on disk.
+"""Flushing a memtable may grow the database's file by this many times the memtable's size. A small record takes 256
+bytes in memory, but writing it to a large database can take two new pages.
 """
 FREE_SPACE_DIVISOR = 4
 """The retained pages and unflushed writes of all replicas may take a quarter of the free disk space. The rest is
 reserved for the writes that arrive while checkpoints run.
 """
 LOW_SPACE_BYTES_MIN = 4 << 20
-"""Low disk space triggers a checkpoint only once a replica's retained pages and unflushed writes reach this size. The
-checkpoint's own records take up to a tenth of this size.
+"""Low disk space triggers a checkpoint only once a replica's retained pages and unflushed writes reach this size. Below
+it a checkpoint gains little, because its own records take up to a tenth of this size.
 """
 
 
@@ -95,11 +95,13 @@ class Checkpointer:
         self._syncing = False
         """Whether a database is being synced between two of its checkpoints."""
         self._due: dict[ReplicaId, None] = {}
-        """The replicas that were found due and wait for their turn. They are remembered because they may be quiesced
-        by then.
+        """The replicas that are due for a checkpoint and wait for it to begin. Without this list, one that quiesces
+        meanwhile would be overlooked.
         """
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas whose checkpoint is damaged or retains space on a full disk. They go before those merely due."""
+        """The replicas that need a new checkpoint urgently, because the current one is damaged or holds space on a full
+        disk. They go before those in `_due`.
+        """
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -256,7 +258,7 @@ class Checkpointer:
             self._lifecycle.on_error(replica, error)
 
     def _on_checkpoint(self, replica: Replica, error: RaftCacheError | None) -> None:
-        """Compacts the log behind a durable checkpoint, or schedules a retry after `error`."""
+        """Handles the end of a checkpoint. It compacts the log on success, and schedules a retry after an `error`."""
         self._set_running(NO_REPLICA)
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
@@ -282,7 +284,9 @@ class Checkpointer:
             self._env.scheduler.call_soon(self._begin_next)
 
     def _sync_next(self) -> None:
-        """Starts to sync the database with the most unsynced pages if they exceed `SYNC_EVERY_BYTES`, one at a time."""
+        """Starts to sync the database that has the most unsynced bytes, if it has at least `SYNC_EVERY_BYTES`. Only one
+        sync runs at a time.
+        """
         if self._syncing:
             return
         chosen, chosen_bytes = None, SYNC_EVERY_BYTES
@@ -326,8 +330,8 @@ class Checkpointer:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=compact_to))
 
     def _needed_after(self, replica: Replica) -> Index:
-        """Returns the index after which followers still need this replica's log entries. It is the last index if they
-        need none, or if there is no space to keep entries for them.
+        """Returns the index up to which the log can be compacted without dropping entries that followers need. That is
+        the last index if they need none, or if there is no space to keep entries for them.
         """
         settings, last = self._settings, replica.log.last_index()
         if self._wal.log_bytes > CATCH_UP_LOG_FACTOR * settings.storage.log_bytes_max:

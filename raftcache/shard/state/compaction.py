@@ -24,7 +24,7 @@ from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.snapshot_file import SnapshotFile
 
 BEGIN_EVERY_TICKS: Final = 50
-"""The ticks between two attempts (5 s) to begin a compaction, or to move a leadership away for one."""
+"""The ticks (5 s) between two attempts to begin a compaction, or to make the compacted replica step down as leader."""
 
 
 class StateCompactor:
@@ -46,7 +46,7 @@ class StateCompactor:
         self._index = Index(0)
         """The log index of the state that is being copied."""
         self._snapshot: SnapshotFile | None = None
-        """The finished copy, which waits for a moment without requests, or None."""
+        """The finished compact copy, or None. It replaces the database once the replica has no pending requests."""
 
     def on_checkpoint(self, replica: Replica) -> None:
         """Notes whether a replica that has just taken a checkpoint needs to be compacted. Raises: `StateLost`."""
@@ -55,7 +55,7 @@ class StateCompactor:
             self._due.add(replica.replica_id)
 
     def request(self, replica: Replica) -> None:
-        """Makes one attempt to replace the replica's database by a copy soon, even if that frees no space."""
+        """Schedules one attempt to compact the replica's database, even if that frees no space."""
         if replica is not self._replica:
             self._requested.add(replica.replica_id)
 
@@ -64,7 +64,9 @@ class StateCompactor:
         return [self._index] if replica is self._replica else []
 
     def on_log_compacted(self, replica: Replica, index: Index) -> None:
-        """Gives up the compaction of the replica's database if its log is about to lose entries that the copy needs."""
+        """Is called before the replica's log drops its entries up to `index`. It gives up a running compaction of the
+        database if the copy needs some of them to catch up.
+        """
         if replica is self._replica and index > self._index:
             self._end()
 

@@ -25,48 +25,52 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
 
 CHECK_SPACE_EVERY_TICKS = 10
-"""The ticks between two checks of each active state's free space. It is also checked after a memtable is written."""
+"""The ticks between two checks of the free space in the LMDB map of each replica that is not quiesced. The space is
+also checked after a memtable is written.
+"""
 RECOUNT_EVERY_TICKS = 50
-"""The ticks between two recounts of all memtables while some replicas are quiesced. The running total drifts when
-states are replaced or removed.
+"""The ticks between two recounts of the total size of all memtables; other ticks skip quiesced replicas. A recount
+corrects the running total, which drifts when a replica's state is replaced or removed.
 """
 FINGERPRINTS_PER_TICK = 2
-"""The steps per tick that build key fingerprints after a state is loaded. Each takes about a millisecond, and a million
-keys take 13 s.
+"""How many steps of rebuilding the key fingerprints run per tick, after a replica's state is loaded. A step takes about
+a millisecond. At this rate, a million keys take 13 s.
 """
 EXPIRIES_PER_TICK = 4
-"""The steps per tick that build the expiry index after a state is loaded. Each takes about a millisecond, and a million
-keys take 50 s.
+"""How many steps of rebuilding the expiry index run per tick, after a replica's state is loaded. A step takes about a
+millisecond. At this rate, indexing a million keys takes 50 s.
 """
 CHECKSUMS_NS_PER_TICK = 5_000_000
-"""The time per tick for noting the checksums of records after a state is loaded. It is a time and not a number of steps,
-because the records may have to come from the disk.
+"""The time per tick that is spent reading the records' checksums into memory, after a replica's state is loaded. The
+budget is a time rather than a number of steps, because a step may have to wait for the disk.
 """
 STATE_FULL_PERCENT = 90
 """Writes stop when a state takes this percentage of `storage.shard_bytes_max`. The rest is for accepted writes
 (`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint retains.
 """
 STATE_RESUME_PERCENT = 85
-"""Writes resume when a full state has shrunk below this percentage of `storage.shard_bytes_max` (hysteresis)."""
+"""A replica that has stopped writes for lack of space resumes them once its state is below this percentage of
+`storage.shard_bytes_max` (hysteresis).
+"""
 PAGES_PER_RECORD = 2
 """The factor by which a record may grow in LMDB: pages are half full at worst, and a large record may take twice its
 size.
 """
 FREE_SPACE_DIVISOR = 8
-"""A memtable is written once its size, multiplied by this, reaches the free space of the replica's state."""
+"""A memtable is written once its size reaches `1 / FREE_SPACE_DIVISOR` of the free space in the replica's LMDB map."""
 BACKLOG_BYTES = 64 << 10
 """When the flusher lags behind applied writes by more than this many bytes, its slices grow to `BACKLOG_RECORDS`."""
 BACKLOG_RECORDS = 192
-"""The records per slice while the flusher is behind. It would write several small slices without a pause anyway, and
-one large slice needs only one LMDB commit. The pages of such a slice take less than a megabyte.
+"""The records per slice while the flusher has a backlog. One large slice takes the place of several small ones that
+would run back to back, and needs only one LMDB commit. Its pages take less than a megabyte.
 """
 REMOVED_KEYS_MAX = 1024
-"""A memtable with this many removed keys is written early, unless they are scattered. Scans must skip their tombstones,
-which takes half a millisecond for this many.
+"""A memtable with this many tombstones is flushed early, because a scan takes half a millisecond to skip them. That
+does not apply if the tombstones are scattered among live keys.
 """
 REMOVED_TOGETHER_MAX = 256
-"""A memtable's removed keys count as scattered if every block of adjacent keys has fewer than this many. A scan then
-skips at most 16 tombstones for each key that it finds.
+"""A memtable is flushed early for its tombstones only if one block of adjacent keys has at least this many. With fewer,
+the tombstones are so scattered that a scan skips at most 16 for each key that it finds.
 """
 
 
@@ -93,7 +97,9 @@ class Flusher:
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
         self._backlog_bytes = 0
-        """The bytes that the next slices must write to keep up. Each byte that is added to a memtable counts twice."""
+        """The bytes that the next slices must write to keep up with new writes. It grows by two for each byte added to
+        a memtable, so that flushing outpaces the writes.
+        """
         self._storing: dict[ReplicaId, Replica] = {}
         """The replicas with frozen memtables, in the order in which they are written."""
         self._flush_callbacks: dict[ReplicaId, list[Callable[[], None]]] = {}
@@ -154,11 +160,11 @@ class Flusher:
             self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
-        """Writes the replica's whole state, as of some entry in the near future, to LMDB. A second caller joins the
-        flush in progress.
+        """Starts writing the replica's whole state to LMDB. Entries that it applies in the meantime may be included. A
+        second caller joins the flush in progress.
 
-        `then` is called when the flush ends, even if it failed. The replica's `machine.write_back.flushed` then says which entry
-        was flushed, or is None after a failure.
+        `then` is called when the flush ends, even if it failed. The replica's `machine.write_back.flushed` then names
+        the last entry included, or is None after a failure.
         """
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to flush"
         self._flush_callbacks.setdefault(replica.replica_id, []).append(then)
@@ -202,7 +208,7 @@ class Flusher:
             self._env.scheduler.call_soon(self._store_slice)
 
     def _store_slice(self) -> None:
-        """Writes one slice of the first queued memtable to LMDB, or several if applies add data faster than that."""
+        """Writes one slice of the first queued memtable to LMDB, or more if needed to keep up with new writes."""
         self._scheduled = False
         if not self._storing or is_disk_starved(self._env):
             return
@@ -235,12 +241,11 @@ class Flusher:
         self._schedule_slice()
 
     def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
-        """Begins to flush the replica's memtable to LMDB, unless a log entry is only partly applied. A flushed state
-        must match exactly one log index.
+        """Begins to flush the replica's memtable to LMDB. A flushed state must match exactly one log index, so a
+        replica that has only partly applied an entry goes to the end of the queue instead.
 
-        If an entry is partly applied, the replica goes to the end of the queue. Its memtable is still written if it has
-        many adjacent removed keys. Otherwise, if the node's memtables together exceed their limit, the largest is
-        written.
+        While it waits, records may still be written back: from its own memtable if that has many adjacent tombstones,
+        or else from the largest memtable if all together exceed the node's limit.
         """
         replica.pause_between_entries(machine.mid_entry)
         if not machine.mid_entry:

@@ -76,7 +76,7 @@ class SnapshotTransfers:
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint could not be copied does not try again."""
         self._failures: dict[ShardId, tuple[str, type[RaftCacheError], int]] = {}
-        """For each shard whose last snapshot has failed here: a message, the kind of error, and its latest tick."""
+        """The `(message, error type, tick of the last failure)` of each shard whose last snapshot has failed here."""
         self._closed = False
         self.sent = 0
         self.received = 0
@@ -91,8 +91,10 @@ class SnapshotTransfers:
         return {shard: message for shard, (message, _, _) in self._failures.items()}
 
     def _note_failure(self, shard: ShardId, action: str, error: RaftCacheError) -> None:
-        """Records that a snapshot has failed on this node. `action` is "make" or "receive". A repeated failure keeps
-        its first message, because jobs store the message and would otherwise rewrite the cluster metadata.
+        """Records that a snapshot has failed on this node. `action` is "make" or "receive".
+
+        A repeated failure keeps its first message. Jobs store the message in the cluster metadata, so each new wording
+        would cause a write.
         """
         message = f"node {self._registry.node_entry.name} cannot {action} a snapshot of shard {shard}: {error.message}"
         if (known := self._failures.get(shard)) is not None and known[1] is type(error):
@@ -168,8 +170,8 @@ class SnapshotTransfers:
         return current and intact and outgoing.index >= replica.log.start_index
 
     def _on_copied(self, outgoing: _OutgoingSnapshot, result: SnapshotFile | RaftCacheError) -> None:
-        """Sends a finished snapshot to the followers that wait for it, or tells Raft that it has failed. If making it
-        has revealed damage, the replica is rebuilt, which verifies its checkpoint.
+        """Sends a finished snapshot to the followers that wait for it, or tells Raft that making it has failed. If the
+        cause is damaged data, the local replica is rebuilt. That rebuild verifies its checkpoint.
         """
         if self._closed:
             return

@@ -23,8 +23,9 @@ from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, Wat
 from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
-"""The most pages of one shard's changes that are being fetched from other nodes or wait for delivery. Two are for the
-newest and the oldest `CursorGroup`, and two for the groups that were newest and oldest before them.
+"""The most pages of one shard's changes that are being fetched from other nodes or wait for delivery. A feed fetches
+only for the two `CursorGroup`s with the highest and the lowest revision. The limit leaves room for two earlier fetches
+that are still pending.
 """
 WATCHER_COST: Final = 64
 """The cost of sending one message to one watcher. One unit of cost is the work of examining one change, about 2.5 us.
@@ -52,7 +53,7 @@ class ShardFeed:
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
         self.unconfirmed: dict[WatchCursor, None] = {}
-        """The new cursors that wait for the next read of the shard's current revision."""
+        """The new cursors, which cannot start until the shard's current revision has been read for them."""
         self.confirming = False
         self.is_closed = False
         """Whether the shard has refused a read because a split has closed it."""
@@ -77,8 +78,9 @@ class ShardFeed:
         """The revisions in `_fetches` whose request no replica could serve. The next tick repeats them."""
 
     def tick(self, now_ns: int) -> bool:
-        """Lets failed fetches be retried, and schedules delivery. Returns False if watchers may be missing changes,
-        because the feed's source was last caught up with a leader more than an election timeout ago.
+        """Lets failed fetches be retried, and schedules delivery. Returns whether the feed is fresh: the replica that
+        it reads from has caught up with a leader within the last election timeout. If not, watchers may be missing
+        changes.
         """
         if self._histories.current(self.shard) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
@@ -117,8 +119,8 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
-        """Returns the pages that are ready for delivery, or their errors, by the revision after which each begins. It
-        requests missing pages from other nodes.
+        """Returns the pages that are ready for delivery, keyed by the revision just before each page. A failed fetch
+        has its error in place of a page. It also requests missing pages from other nodes.
         """
         found: dict[int, HistoryPage | RaftCacheError] = {}
         history = self._histories.current(self.shard)
@@ -154,7 +156,7 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
-        """Sends `page` to each cursor group whose next revision it covers, and moves that group past the page."""
+        """Sends `page` to the groups that need it next, and advances them to its end. Yields the cost of each step."""
         for revision in [revision for revision in self._groups if page.after <= revision < page.through]:
             group = self._groups.pop(revision)
             for filter_groups, changes in group.changes_by_prefix(page.changes):

@@ -40,8 +40,8 @@ take about a millisecond to encode.
 
 @dataclass(slots=True)
 class HistoryPage:
-    """All changes of a shard that watchers may see with `after` < revision <= `through`, in order. They are the same on
-    every replica.
+    """A shard's changes with `after` < revision <= `through`, in order. The page has every change that watchers may
+    see, and is the same on every replica.
     """
 
     after: int
@@ -83,7 +83,7 @@ class WatchHistory:
 
     @property
     def floor(self) -> int:
-        """The revision after which the history has all changes."""
+        """The history's lower bound: it has every change with a revision above this one."""
         return max(self._floor, self.machine.ownership.first_revision)
 
     @property
@@ -174,13 +174,13 @@ class WatchHistories:
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         settings = env.settings
         self.silence_ns = settings.raft.election_timeout_ns
-        """The election timeout. After this long without hearing from a leader, another leader may be accepting writes
-        that this node does not know of.
+        """How long a history counts as current without news from a leader: one election timeout. After that, another
+        leader may be accepting writes that this node does not know of.
         """
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
-        """An estimate of the work to deliver each shard's new changes to watchers: one unit per change, plus one per
-        KiB. `WatchHub` empties the dict.
+        """The shards whose history has grown since `WatchHub` last emptied this dict. Each value estimates the work of
+        delivering the new changes to watchers: one unit per change, plus one per KiB.
         """
         self._bytes_max = settings.storage.watch_history_bytes
         self._clock = env.clock

@@ -42,8 +42,8 @@ PUSH_COMMITS_TICKS: Final = 30
 the request after a third of that time.
 """
 PAGES_PER_RESPONSE: Final = 8
-"""The size of a fetched page, in multiples of `PAGE_BYTES`. That is about 2,000 overwrites of 100 bytes. If a shard
-writes more than this per round trip, the fetching node falls behind.
+"""The size of a fetched page, in multiples of `PAGE_BYTES`. It holds about 2,000 changes that each overwrite a 100-byte
+value. If a shard writes more than this per round trip, the fetching node falls behind.
 """
 
 
@@ -68,16 +68,16 @@ class _PageFetch:
     nodes: list[NodeId]
     """The nodes that are still to be tried, in order. The first one is being used."""
     compacted: bool = False
-    """Whether some replica of `source` no longer has the page, or `source` was removed."""
+    """Whether some replica of the shard `source` has discarded the wanted changes, or that shard was removed."""
     newest_revision: int = 0
-    """The highest revision of the replicas that no longer have the page."""
+    """The newest revision reported by a replica that lacks the page. It goes into the `Compacted` error."""
     through: int = 0
     data: bytes = b""
 
 
 class HistoryFetcher:
-    """Fetches *pages* (batches of a shard's changes) for watchers from other nodes, and serves their requests from the
-    local histories. A large page travels in several *pieces*.
+    """Fetches *pages* (batches of a shard's changes) from other nodes for this node's watchers. It also serves such
+    fetches of other nodes from the local histories. A large page travels in several *pieces*.
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
@@ -96,7 +96,9 @@ class HistoryFetcher:
         """For each shard, the tick until which the local replica announces commits at once."""
 
     def tick(self) -> None:
-        """Responds to all waiting history requests, and ends the effect of `PUSH_COMMITS` requests that have expired."""
+        """Responds to all waiting history requests. It also expires `PUSH_COMMITS` requests, which make a leader
+        announce each commit to its followers at once.
+        """
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
         for shard, until in list(self._push_until_tick.items()):
@@ -105,15 +107,15 @@ class HistoryFetcher:
                 self._push_commits(shard, self._settings.push_commits)
 
     def forget_closed(self) -> None:
-        """Forgets the `PUSH_COMMITS` requests that were sent for shards which are now closed."""
+        """Forgets, for shards that a split has closed, that their leaders were asked to announce commits at once."""
         owners = self._registry.owners
         self._push_requested = {shard: each for shard, each in self._push_requested.items() if shard in owners}
 
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage) -> None:
-        """Fetches the changes after the revision `after` of `shard`, which has the slots `ranges`, and calls `done`. It
-        asks the replicas of the shard, or of an ancestor, one by one until one has them.
+        """Fetches the changes of `shard` after the revision `after`, and calls `done`. `ranges` are the shard's slots.
+        It asks the replicas of the shard, or of a shard from which it was split, in turn until one has the changes.
         """
         self._fetch_from(_PageFetch(shard, ranges, after, done, shard, []), shard)
 

@@ -38,7 +38,7 @@ CURSOR_BYTES: Final = 2_000
 """The memory that a watcher of one key takes, with its cursor."""
 COST_PER_TURN: Final = 32 * WATCHER_COST
 """The base budget of watch work per event-loop iteration: the cost of 32 messages to watchers. With many connections,
-each write takes 160 us, so 32 block the loop for 5 ms.
+sending one takes 160 us, so 32 block the loop for 5 ms.
 """
 COST_PER_APPLIED: Final = 3
 """Each applied change adds this much to the budget for watch work in the same event-loop iteration. That pays for
@@ -49,9 +49,11 @@ BUDGET_NS: Final = 3 * TURN_BUDGET_NS
 writers do not outrun watchers.
 """
 AT_ONCE_MAX: Final = 64
-"""The number of watchers that `for_each` handles before it returns."""
+"""The most watchers that `for_each` handles at once. It leaves the rest for later turns."""
 CURSORS_AFTER_SPLIT_FACTOR: Final = 2
-"""Splits add cursors to running watchers. They may raise the node's cursors to this many times its usual limit."""
+"""The factor by which splits may exceed the node's limit on watch cursors. A watcher has one cursor per shard, so a
+split adds cursors to running watchers.
+"""
 PAUSE_NS_MAX: Final = 10_000 * NS_PER_MS
 """A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
 a network.
@@ -77,7 +79,9 @@ class WatchHub:
         self.fetcher = HistoryFetcher(env, registry, self.histories)
         self.watchers: dict[Watcher, None] = {}
         self.too_slow = self.compacted = 0
-        """The numbers of watchers that were ended for reading too slowly, and because their changes were gone."""
+        """`too_slow` counts the watchers that were ended for reading too slowly. `compacted` counts those that were
+        ended because the changes that they needed were no longer kept.
+        """
         self._clock = env.clock
         self._observer = env.observer
         self._timeout_ns = env.settings.limits.leader_timeout_ns
@@ -341,7 +345,7 @@ class WatchHub:
     # --- Turns and ticks ----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Delivers newly applied changes within the budget of one turn, and then trims the histories."""
+        """Delivers newly applied changes within one turn's budget, and then trims the shards' change histories."""
         spent, budget = 0, COST_PER_TURN
         while self.histories.grown:
             shard, applied = self.histories.grown.popitem()
@@ -363,7 +367,7 @@ class WatchHub:
         self.histories.trim()
 
     def tick(self) -> None:
-        """Runs the fetcher's timers, and schedules the periodic check of all watchers."""
+        """Runs the timers of `fetcher`, and schedules the periodic check of all watchers."""
         self.fetcher.tick()
         if self.watchers and not self._checking:
             self._checking = True

@@ -45,8 +45,8 @@ class WatchFilter:
         return self.hi is not None and self.hi == self.lo + b"\0"
 
     def common_prefix(self) -> bytes:
-        """Returns a prefix, possibly empty, with which every key in the range begins. It has at most
-        `PLAIN_KEY_BYTES_MAX` bytes, because each change of a key is looked up once for every length of prefix.
+        """Returns a prefix, possibly empty, with which every key in the range begins. Watchers are indexed by it. It is
+        cut to `PLAIN_KEY_BYTES_MAX` bytes, because each prefix length in that index costs one lookup per changed key.
         """
         lo, hi = self.lo[:PLAIN_KEY_BYTES_MAX], self.hi or b""
         shared = common_prefix_bytes(lo, hi)
@@ -134,7 +134,7 @@ class Watcher:
 
 
 class WatchCursor:
-    """How far one watcher has been served in one shard, as a revision."""
+    """One watcher's position in one shard: the revision up to which it has been *served*, that is, sent all changes."""
 
     def __init__(self, watcher: Watcher, shard: ShardId, spans: list[RevisionSpan], *, from_now: bool) -> None:
         self.watcher = watcher
