@@ -38,25 +38,27 @@ from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
 
 PUTS_AT_ONCE: Final = 64
-"""The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
+"""Consecutive puts are applied in groups of this size, with one quota check and one prefetch per group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
-"""A command that removes the keys of leases may pause only after this much work, in `KeyTable.work_bytes`."""
+"""A command that ends leases, and so removes their keys, does at least this much work before it may pause. The unit is
+that of `KeyTable.work_bytes`.
+"""
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
 )
 
 
 class EntryApplier:
-    """Applies commands, and answers their retries from the sessions. A *stamp* is a write's session id and sequence
-    number.
+    """Applies the commands of log entries. A retried write gets the reply that its session has cached. A *stamp* is a
+    write's session id and sequence number.
 
-    The generators append to `results`, and yield when the work has reached `pause_at`. In all methods, `index` is the
-    entry's index, and `position` the command's position in it.
+    The generator methods append to `results`, and yield when the work done reaches `pause_at`. In all methods, `index`
+    is the entry's index, and `position` the command's position in it.
     """
 
     def __init__(self, shard: ShardId, keys: KeyTable, sessions: SessionTable, executor: OperationExecutor) -> None:
         self.namespaces_epoch = ANY_EPOCH
-        """The epoch of the list of namespaces under which the commands of the current entry were made."""
+        """The epoch of the namespace list in which the namespaces of the current entry's commands were looked up."""
         self.pause_at = NO_PAUSE
         """The value of `KeyTable.work_bytes` at which the current step ends."""
         self.mid_command = False
@@ -96,7 +98,7 @@ class EntryApplier:
             position += 1
 
     def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
-        """Removes the keys of the leases that a command has ended, by running the generator `rest`."""
+        """Runs `rest`, the remaining work of a command that has ended leases: the removal of their keys."""
         keys = self._keys
         begun_bytes = keys.work_bytes
         for _ in rest:
@@ -117,10 +119,10 @@ class EntryApplier:
         return result
 
     def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
-        """Executes `commit` unless one of its transactions was executed before, and caches the reply of each.
+        """Executes `commit` unless one of its transactions was executed before, and caches each transaction's reply.
 
-        Each transaction takes its own position in the entry, because a restart orders the sessions by the position of
-        their last use.
+        The transactions get consecutive positions, starting at `position`. These must differ, because a restart
+        restores the order of the sessions from the position of their last use.
         """
         alone = len(commit.replies) == 1
         sessions: list[ShardSession] = []
@@ -146,7 +148,9 @@ class EntryApplier:
         return result
 
     def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """Returns the session of the write with this `stamp` if the write is new, and otherwise the result to send."""
+        """Decides whether to apply the write with this `stamp`. Returns its session if so, and otherwise the result to
+        send instead: the cached reply of a retry, or a failure.
+        """
         if not self._executor.is_open and shard_of_session(stamp.session) > self._shard:
             # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
             return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
@@ -165,10 +169,12 @@ class EntryApplier:
             self._sessions.cache_reply(session, stamp.sequence, result, digest)
 
     def _is_final(self, result: Result) -> bool:
-        """Returns whether the client's session caches `result` as the reply to all other attempts of the write.
+        """Returns whether `result` is the write's final outcome, which the session caches as the reply to all other
+        attempts.
 
-        An open shard caches even `WrongShard`, because another attempt may name another slot if its namespace has
-        changed. A shard that is not open caches no failure, because it refuses every attempt anyway.
+        In an open shard even `WrongShard` is final. Otherwise another attempt could still succeed, because it may name
+        a different slot after its namespace has changed. A shard that is not open caches no failure, because it refuses
+        every attempt anyway.
         """
         return type(result) is not Failure or (self._executor.is_open and result.reason != Unavailable.reason)
 
@@ -265,9 +271,10 @@ class EntryApplier:
                 yield from self._finish_command(table.pending_work)
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
-        """Applies `run` in bulk if possible, and otherwise one put at a time.
+        """Applies the puts of `run` in bulk if possible, and otherwise one at a time.
 
-        The results are appended only after the last pause, because they may all belong to one request.
+        Their results are appended together, after the last yield. The puts may all belong to one request, whose reply
+        needs all of them.
         """
         table, keys, count = self._keys, run.keys, len(run.keys)
         slots = slots_in(run.namespace, keys)
@@ -283,8 +290,8 @@ class EntryApplier:
         results.append(PutManyResult(table.revision, count))
 
     def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> ShardSession | None:
-        """Admits the sequence numbers of `run` and returns its session, so that it can be applied in bulk. It returns
-        None and changes nothing if any put might be refused or is a retry.
+        """Checks that all puts of `run` can be applied in bulk. If so, it records their sequence numbers in their
+        session, and returns the session. It returns None and changes nothing if any put might be refused or is a retry.
         """
         owned = self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):

@@ -70,7 +70,7 @@ _COMMANDS_AT: Final = _EPOCH_AT + _EPOCH.size
 _PUT: Final = TAG_BY_OPERATION[Put]
 
 _NO_STAMP: Final = (-1, 0, 0, 0)
-"""A placeholder session stamp that differs from every stamp that can be decoded."""
+"""Stands for "no previous session stamp" while decoding. It differs from every real stamp."""
 
 _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
@@ -83,8 +83,8 @@ _head, _head_from = _HEAD.pack, _HEAD.unpack_from
 _stamp, _stamp_from = _STAMP.pack, _STAMP.unpack_from
 
 _SIMPLE_PUT: Final = Struct(">xIQII")
-"""The head of a put that `_is_simple`: a zero byte, the namespace, the TTL, and the lengths of the key and the value that
-follow. This layout halves the CPU time of the most frequent write.
+"""The header of a put that passes `_is_simple`: a zero byte, the namespace, the TTL, the key's length and the value's
+length. This layout halves the CPU time of the most frequent write.
 """
 _SIMPLE_PUT_BYTES: Final = _SIMPLE_PUT.size
 _OPERATION: Final[DataclassFormat[Operation]] = DataclassFormat("an operation", OPERATION_BY_TAG)
@@ -104,7 +104,9 @@ class PutRun:
     stamp: SessionStamp
     """The session stamp of the first put. Each later put has the next sequence number."""
     by_column: bool = False
-    """Whether the log stores these puts as one `PutMany` under a single stamp, instead of as separate commands."""
+    """Whether the log stores these puts as one `PutMany` command, with a column of keys and a column of values, instead
+    of as separate commands.
+    """
     ttl_ms: int = 0
     namespace: int = 0
     """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""
@@ -279,7 +281,8 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
 
 
 def _as_flagged(command: Command, flags: int) -> Command | PutRun:
-    """Returns the decoded `command`, as a `PutRun` if its header's `flags` mark its puts as separate commands.
+    """Applies a header's `flags` to the decoded `command`. A `PutMany` with the flag `_NUMBERED` becomes a `PutRun`, in
+    which each put has its own sequence number. Any other command is returned unchanged.
 
     Raises: `MalformedBytes` if the flags are invalid for this command.
     """

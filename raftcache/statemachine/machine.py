@@ -74,9 +74,8 @@ from raftcache.statemachine.tables.usage import count_usage
 from raftcache.statemachine.write_back import FlushedPosition, WriteBack
 
 FINGERPRINTS_AT_ONCE = 4096
-"""How many keys one call of `extend_fingerprints` handles.
-
-A smaller state is fully fingerprinted before it serves anything.
+"""How many keys one call of `extend_fingerprints` handles. A shard with fewer keys has all their fingerprints before it
+serves anything.
 """
 
 
@@ -98,9 +97,8 @@ class StateMachine:
         self.applied_term = state.applied_term
         inventory = ShardUsage.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
-        """An upper bound on the wall-clock time at the shard time `clock_ms`, in milliseconds since 1970.
-
-        It is 0 until an entry has stated it.
+        """The wall-clock time that corresponds to the shard time `clock_ms`, as an upper bound in milliseconds since
+        1970. It is 0 until a log entry has carried the time of day.
         """
         self.ownership = SlotOwnership.load(records)
         """The shard's slots, its phase and the state of its splits. Only applied entries may change it."""
@@ -114,7 +112,9 @@ class StateMachine:
         self._applier = EntryApplier(self.shard, self._keys, self._sessions, self._executor)
         self.write_back = WriteBack(self._keys, self._records, self._sessions, self._position())
         self._halted = False
-        """Whether a step of apply is running. It stays true if the step raised, which blocks all further use."""
+        """Blocks all use of a half-applied state. It is set during each step of `apply`, and stays set if the step
+        raises.
+        """
         self._steps: Iterator[None] | None = None
         """The generator that applies the rest of a paused entry, or None between entries."""
         self.pauses = 0
@@ -123,7 +123,7 @@ class StateMachine:
         With `applied_index` it identifies the state that a read saw.
         """
         self._results: list[Result] = []
-        """The results of the current step."""
+        """The results of applied commands that `apply` or `resume` has yet to return."""
         found = (self.record_count, self.state_hash, len(self._sessions), self._sessions.flushed_hash())
         stored = (state.record_count, state.state_hash, state.session_count, state.session_hash)
         if found != stored:
@@ -249,12 +249,10 @@ class StateMachine:
         return len(self._sessions)
 
     def table_hashes(self) -> bytes:
-        """Returns three 8-byte hashes of the state apart from its keys, for comparison between replicas.
+        """Returns three 8-byte hashes for comparison between replicas: one of a sample of the sessions, one of the
+        namespaces, and one of the owned slots and the Raft configuration. The keys are covered by `state_hash`.
 
-        They cover a sample of the sessions, the namespaces, and the owned slots with the Raft configuration. Replicas
-        of different releases compare them, so a change needs a new feature level.
-
-        The keys are covered by `state_hash`.
+        Replicas of different releases compare these hashes, so changing what is hashed needs a new feature level.
         """
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
@@ -265,11 +263,10 @@ class StateMachine:
         return b"".join([xxh3_64_digest(table) for table in tables])
 
     def sessions_to_close(self, *, opening: int, user: UserId = NO_USER) -> list[CloseSession]:
-        """Returns the operations with which the leader should close client sessions to stay within the shard's limits
-        on sessions and cached replies.
+        """Returns the `CloseSession` operations that the leader should propose to keep the shard within its limits.
 
-        Pass `opening` = n and the session's `user` before proposing the n-th new session of a batch, to make space for
-        it. Pass 0 once per batch, to check the bytes of cached replies.
+        Before proposing the n-th new session of a batch, pass `opening=n` and the session's `user`, to make space for
+        it. Once per batch, pass `opening=0` to enforce the limit on the bytes of cached replies.
         """
         chosen = self._sessions.to_close(opening=opening, user=user)
         return [CloseSession(session.id, Requester(session.owner)) for session in chosen]
@@ -384,8 +381,9 @@ class StateMachine:
 
     def begin_flush(self) -> None:
         """Starts to store a consistent state at the current applied index: keys, hashes, sessions and metadata.
+        `write_back` then finishes the flush.
 
-        `write_back` must be idle, and does the rest. No entry may be paused.
+        Call it only between entries, and while `write_back` is idle.
         """
         assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
         assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
@@ -421,13 +419,14 @@ class StateMachine:
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether a read always detects that a damaged store is missing a key. It is false after a load, until
-        `extend_fingerprints` has covered all keys.
+        """Whether the fingerprints of all keys are known, so that a read can tell an absent key from one that a damaged
+        store has lost. After a load, this is false until `extend_fingerprints` has covered all keys.
         """
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:
-        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, in about 1 ms.
+        """Adds the next `FINGERPRINTS_AT_ONCE` stored keys to the fingerprints, by which reads detect that the store
+        has lost a key. It takes about 1 ms.
 
         Raises: `Corruption` if the store has fewer or more keys than were written.
         """
@@ -441,8 +440,8 @@ class StateMachine:
 
     @property
     def checks_all_versions(self) -> bool:
-        """Whether a read always detects that the store has returned an outdated version of a record. It is false after
-        a load, until `extend_checksums` has covered all records.
+        """Whether the checksums of all records are known, so that a read detects any outdated version that the store
+        returns. After a load, this is false until `extend_checksums` has covered all records.
         """
         return self._records.checksums.complete
 
@@ -455,7 +454,9 @@ class StateMachine:
 
     @property
     def read_hid_expired_key(self) -> bool:
-        """Whether the last `read` hid a key that has expired by its `now_ms`, but not yet by `clock_ms`."""
+        """Whether the last `read` treated a key as absent whose expiry is not in the log yet. Such a key has expired by
+        the read's `now_ms`, but not by the applied time `clock_ms`.
+        """
         return self._keys.read_hid_expired_key
 
     def read(self, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH) -> Result:
@@ -496,7 +497,7 @@ class StateMachine:
         self._end_step(index)
 
     def _end_step(self, index: Index) -> None:
-        """Marks the state machine as usable again, and passes the key changes so far to the subscribers."""
+        """Ends a successful step of `apply`: clears `_halted`, and passes the step's key changes to the subscribers."""
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:

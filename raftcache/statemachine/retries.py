@@ -40,10 +40,11 @@ _OTHER_NAMESPACE: Final = Failure(
 
 
 def is_compared(stamp: SessionStamp) -> bool:
-    """Returns whether a retry with this stamp must have the same type of operation and keys as its first attempt.
+    """Returns whether a retry with this stamp is compared with its first attempt, by operation type and keys.
 
-    That holds in the sessions of users. Anonymous sessions are exempt, because they exist only while access control is
-    off. So are those of the Redis server, which numbers its writes itself and may retry a command as another operation.
+    Retries are compared in the sessions of users. Anonymous sessions are exempt, because they exist only while access
+    control is off. The Redis server's sessions are exempt too: it numbers its writes itself, and may retry a command as
+    a different operation.
     """
     return stamp.user != NO_USER and stamp.user != REDIS_SERVER
 
@@ -68,8 +69,8 @@ def digest_of_operation(operation: Operation) -> bytes:
 
 
 def retry_refusal(operation: Operation, digest: bytes) -> Failure | None:
-    """Returns a `Failure` if the retry `operation` does not match its first attempt, or None if it may get the cached
-    reply.
+    """Checks that `operation`, a retry, matches its first attempt. Returns None if it may get the cached reply, and
+    otherwise a `Failure`.
 
     `digest` is the first attempt's `digest_of_operation`, or empty if the cached reply is only a revision. An empty
     digest matches every type of operation that can have such a reply.

@@ -21,8 +21,8 @@ SKIPPED_KEYS_MAX = 2048
 Without this limit, one page might have to skip a million expired keys that await removal.
 """
 SKIPPED_BYTES_MAX = 8 << 20
-"""A page of a scan ends after verifying this many bytes of records without returning their values, as for expired keys
-or a keys-only scan.
+"""The most bytes of records that one page of a scan verifies without returning their values. Values are skipped for
+expired keys, and in a keys-only scan.
 """
 
 

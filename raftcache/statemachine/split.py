@@ -69,7 +69,7 @@ class SplitCopyBatch:
         return len(keys), size
 
     def _add(self, record_key: bytes, record: bytes) -> None:
-        """Verifies a record unless it is empty, and adds it to the part of the child that gets its slot."""
+        """Adds a record to the part for the child that owns its slot. A non-empty record is verified first."""
         if record:
             verify_record(record_key, record)
         part = self.parts[0] if slot_of_record(record_key) < self._at else self.parts[1]

@@ -100,7 +100,9 @@ def verify(records: Records) -> VerificationReport:
 def _compare(
     records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int
 ) -> None:
-    """Compares the stored metadata with the values recomputed from the records, and adds each mismatch to `found`."""
+    """Checks the stored metadata against `actual`, `usage` and `revision_max`, which were recomputed from the records.
+    Adds each mismatch to `found`.
+    """
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
     ownership = SlotOwnership.load(records)

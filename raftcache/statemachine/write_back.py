@@ -88,7 +88,9 @@ class WriteBack:
         self._flushing = position, state
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
-        """Stores frozen records for about 0.5 ms, and returns the memtable bytes freed. The caller commits them."""
+        """Writes records of the frozen memtable to the store for about 0.5 ms. Returns the memtable bytes freed. The
+        caller must commit the writes.
+        """
         records = self._records
         if records.frozen:
             return records.write_back(records_max, bytes_max)

@@ -18,17 +18,17 @@ from raftcache.statemachine.model.results import VALUE_TYPES, ValueType
 
 @dataclass(slots=True)
 class EncodedCollection:
-    """A changed collection as the log carries it."""
+    """The changes of a collection, encoded for a log entry."""
 
     root: bytes
     spliced: list[tuple[int, bytes]]
-    """The number of each new or changed page, with its encoded splices: the byte edits that turn its old content into
-    the new.
+    """`(page number, encoded splices)` for each new or changed page. Splices are the byte edits that turn the page's
+    old content into the new.
     """
     freed: list[int]
     """The ascending numbers of the stored pages that the collection no longer uses."""
     footprint: int
-    """The bytes that the collection counts for in a quota, without its key."""
+    """The bytes charged to the quota for the collection, without its key."""
 
 
 class Collection:
@@ -39,20 +39,20 @@ class Collection:
     def __init__(self, value_type: ValueType, collection_id: bytes, pager: Pager, trees: list[CountedTree]) -> None:
         self.value_type = value_type
         self.id = collection_id
-        """The unique bytes under which the collection's pages are stored. They stay when its key is renamed."""
+        """The unique id under which the collection's pages are stored. Renaming its key does not change the id."""
         self.pager = pager
         self.trees = trees
-        """The tree with one item for each element. A sorted set has a second one, in the order of the scores."""
+        """The B+trees. The first has one item for each element. A sorted set has a second, ordered by score."""
         self.seed = 0
         """The seed of the hash function by which a `FieldMap` orders its fields. It is random, so that clients cannot
         choose fields whose hashes collide.
         """
         self.state = b""
-        """Further data whose format the type defines, such as the last id of a stream."""
+        """Extra data that is specific to the collection's type, such as the last id of a stream."""
         self.events: list[bytes] = []
         """The distinct names of the keyspace events, such as `hset`, of all changes since the collection was read."""
         self.stored_footprint = 0
-        """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
+        """The bytes charged to the quota for the collection when it was read, or 0 if it is new."""
         self._spliced: list[tuple[int, bytes]] = []
         """The changed pages that have been encoded so far, as `(page number, byte edits)`."""
 
@@ -106,7 +106,7 @@ class Collection:
 
 def new_collection(value_type: ValueType, collection_id: bytes, source: PageSource, page_bytes: int) -> Collection:
     """Returns an empty collection whose pages will have about `page_bytes` bytes. `collection_id` must be unique, and
-    end in four random bytes. `source` limits the cost of filling it.
+    end in four random bytes, which become the hash seed. The cost of later changes is charged to `source`.
     """
     pager = Pager(source, page_bytes, 0, [])
     trees = [empty_tree(pager), empty_tree(pager)] if value_type is ValueType.ZSET else [empty_tree(pager)]
@@ -116,7 +116,7 @@ def new_collection(value_type: ValueType, collection_id: bytes, source: PageSour
 
 
 def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Collection:
-    """Returns the collection with this encoded `root`. Pages that it changes will have about `page_bytes` bytes."""
+    """Returns the collection with this encoded `root`. `page_bytes` is the target size of the pages that it writes."""
     type_number, footprint, collection_id, last_number = ROOT_HEAD.unpack_from(root)
     fields = decode_fields(root[ROOT_HEAD.size :])
     pager = Pager(source, page_bytes, last_number, [])

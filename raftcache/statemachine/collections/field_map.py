@@ -16,7 +16,7 @@ from raftcache.statemachine.collections.nodes import ITEM_OVERHEAD_BYTES, Leaf
 from raftcache.statemachine.collections.tree import Chunk, Item
 
 _HASH_BYTES: Final = 6
-"""The length of the hash of a field. With 48 bits, a cursor fits into a number of JavaScript or Lua."""
+"""The length of a field's hash, which is also the scan cursor. 48 bits fit into a JavaScript or Lua number."""
 
 _CURSOR_END: Final = 1 << 48
 
@@ -115,7 +115,9 @@ class FieldMap:
         return digest[:_HASH_BYTES] + field
 
     def _add_hashes(self, leaf: Leaf, field: bytes, value: bytes) -> None:
-        """Sets `field` when the map outgrows its only `leaf`, and moves all fields to pages, sorted by their hashes."""
+        """Converts a map that outgrows its single `leaf` to pages, prefixing each field with its hash. It also sets
+        `field` to `value`.
+        """
         self.collection.pager.source.count_added_bytes(leaf.size + len(field) + len(value))
         items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
         items[self._key_of(field)] = value

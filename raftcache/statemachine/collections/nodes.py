@@ -35,7 +35,7 @@ class TreeNode:
         self.number = 0
         """The number of the page that stores this node, or 0 if it has none yet or is the top of its tree."""
         self.stored = b""
-        """The stored bytes of this node's page, against which its changes are encoded. A new node has none."""
+        """This node's page as it is stored, or b"" for a new node. Changes are encoded as edits of these bytes."""
 
     def item_count(self) -> int:
         """Returns the number of items in this node or below it."""
@@ -85,9 +85,7 @@ class Leaf(TreeNode):
 
 
 class Branch(TreeNode):
-    """An inner node of a B+tree. For each child it knows the page, the number of items below it, and the bytes that
-    these count for in a quota.
-    """
+    """An inner node of a B+tree. It stores each child's page number, item count, and bytes charged to the quota."""
 
     def __init__(self, level: int, columns: list[Any], children: list[TreeNode | None], owner: object | None) -> None:
         """`columns` holds four lists: each child's lower key bound, page number, item count and quota bytes."""
@@ -95,11 +93,11 @@ class Branch(TreeNode):
         self.level = level
         """The distance to the leaves: 1 if the children are leaves."""
         self.pages: list[int] = columns[1]
-        """The page number of each child. That of a changed child is set only when the tree is encoded."""
+        """The page number of each child. A changed child gets its number only when the tree is encoded."""
         self.counts: list[int] = columns[2]
         self.footprints: list[int] = columns[3]
-        """The bytes that each child and all nodes below it count for in a quota. That of a changed child is set only
-        when the tree is encoded.
+        """The bytes charged to the quota for each child's subtree. For a changed child, the value is set only when the
+        tree is encoded.
         """
         self.children = children
         """Each child that is in memory, and None for the others."""
@@ -140,7 +138,7 @@ class Branch(TreeNode):
         self.measure()
 
     def extend(self, bound: bytes, right: "Branch") -> None:
-        """Appends all children of `right`, the next branch on this level, whose keys have the lower bound `bound`."""
+        """Appends all children of the sibling `right`. `bound` is the separator key between the two branches."""
         self.keys += [bound, *right.keys[1:]]
         self.pages += right.pages
         self.counts += right.counts
@@ -157,7 +155,7 @@ class Branch(TreeNode):
 
 
 def node_of(level: int, fields: list[Any]) -> TreeNode:
-    """Returns the unchanged node that the decoded array `fields` describes. It is a leaf if `level` is 0."""
+    """Builds a node from its stored `fields`: a leaf if `level` is 0, and otherwise a branch. It has no `owner`."""
     if not level:
         keys, values = fields[0::2], fields[1::2]
         return Leaf(keys, values, leaf_bytes(keys, values), None)

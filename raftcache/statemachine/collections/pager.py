@@ -15,7 +15,9 @@ class PageSource:
         raise NotImplementedError
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of about `size` bytes that stays in memory, such as a branch."""
+        """Charges the memory limit for a page that stays in memory, such as a branch of the tree. The page has about
+        `size` bytes and `items` items.
+        """
         raise NotImplementedError
 
     def count_changed_page(self) -> None:
@@ -28,7 +30,7 @@ class PageSource:
 
 
 class ReadOnlyPages(PageSource):
-    """The pages of a collection that is only read, without any limit, such as one in a backup."""
+    """A `PageSource` without cost limits, for a collection that is never changed, such as one in a backup."""
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.read_bytes = 0
@@ -41,7 +43,7 @@ class ReadOnlyPages(PageSource):
         return page
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Does nothing, because the memory of this collection's reader has no limit."""
+        """Does nothing, because there is no limit on the pages that a read-only collection keeps in memory."""
 
 
 class Pager:
@@ -56,7 +58,7 @@ class Pager:
         self.freed = freed
         """The numbers of the stored pages that the trees no longer use."""
         self.owner = object()
-        """A unique token that marks the nodes which were copied or created through this pager. Only those may be
+        """A unique token that marks the tree nodes which were copied or created through this pager. Only those may be
         changed in place.
         """
 
@@ -72,7 +74,7 @@ class Pager:
         return self.last_number
 
     def free(self, number: int) -> None:
-        """Notes that the page with this number is no longer used. 0 stands for a node that was never stored."""
+        """Marks page `number` as unused. It ignores 0, the page number of a tree node that was never stored."""
         if number:
             self.source.count_added_bytes(8)
             self.freed.append(number)

@@ -17,9 +17,7 @@ MEMBER_OVERHEAD_BYTES: Final = 80
 """The memory that holding a set member takes beyond its length: a `bytes` object and a dictionary entry."""
 
 LOOKUP_COST_MEMBERS: Final = 32
-"""The cost of looking up one member in a set, as the number of members that can be read in order in the same time. Each
-lookup reads a page.
-"""
+"""Looking up one member of a set takes as long as scanning this many members, because each lookup reads a page."""
 
 _STEP_MEMBERS: Final = 64
 """The most members that are yielded at once. They are fewer if they exceed `_STEP_BYTES`."""
@@ -34,7 +32,7 @@ class BlockMemory:
     """
 
     def block_bytes_max(self) -> int:
-        """Returns how many bytes of members an operation that can work in parts should hold at a time."""
+        """Returns the most bytes of members to hold at a time, if the operation can process its input in blocks."""
         raise NotImplementedError
 
     def hold(self, size: int) -> None:
@@ -74,8 +72,8 @@ def _filtered(
 ) -> Iterator[list[bytes]]:
     """Yields the intersection of `first` and `others` if `common` is set, and otherwise `first` minus `others`.
 
-    It reads `first` in blocks. Unless `wanted` is 0, the first block has about `wanted` members, and each further block
-    four times as many as the last.
+    It reads `first` in blocks. `wanted` is how many members the caller needs, or 0 for all. If it is set, the first
+    block has about that many, and each further block four times as many as the last.
     """
     bytes_max = memory.block_bytes_max()
     block: dict[bytes, None] = {}

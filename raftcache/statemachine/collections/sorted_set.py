@@ -105,8 +105,7 @@ class SortedSet:
     def remove_range(self, lo: int, hi: int) -> Iterator[None]:
         """Removes the members with the ranks `[lo, hi)`, and yields after every few so that the caller can pause.
 
-        Each removal may change a different page, because members with adjacent ranks are scattered over the tree that
-        looks up their scores.
+        Removal is slow because each member may be on a different page of the member-to-score tree.
         """
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])

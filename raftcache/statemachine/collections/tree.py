@@ -48,8 +48,8 @@ REMOVED_AT_ONCE_MAX: Final = 2048
 """The most items that are removed as one range without pausing for the event loop."""
 
 _REMOVAL_STEPS_MAX: Final = 500
-"""The approximate maximum number of steps into which a long removal is split. It is limited because each step counts a
-few pages as changed.
+"""The approximate maximum number of steps into which a long removal is split. Each step adds a few pages to the
+command's count of changed pages, so many small steps would inflate that count.
 """
 
 Item = tuple[bytes, bytes]
@@ -138,8 +138,8 @@ class CountedTree:
         return position.leaf.keys[position.at], position.leaf.values[position.at]
 
     def insert_at(self, rank: int, key: bytes, value: bytes) -> None:
-        """Inserts an item so that it gets the position `rank`, which must be in `[0, count]`. In a sorted tree, use it
-        only to append while nothing has been removed.
+        """Inserts an item at position `rank`, which must be in `[0, count]`. In a sorted tree, it may only be used to
+        append, and only if no item has ever been removed.
         """
         self._insert(self._find_rank(rank), key, value)
 
@@ -198,7 +198,9 @@ class CountedTree:
         self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
 
     def move_to_pages(self) -> None:
-        """Moves the items of a tree that has no pages to as many pages as they need, and at least to one."""
+        """Moves the items that are stored inline in the top node to one or more pages. It does nothing if the tree
+        already has pages.
+        """
         if self.only_leaf() is not None:
             self._add_level(0)
             while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _DIVIDE_CHILDREN_MIN:
@@ -237,7 +239,7 @@ class CountedTree:
         return first
 
     def _find_rank(self, rank: int) -> _ItemPosition:
-        """Returns the place of the item at position `rank`, or the place behind the last item if `rank` is `count`."""
+        """Locates the item at position `rank`. A `rank` equal to `count` means just after the last item."""
         assert 0 <= rank <= self.count, f"position {rank} of {self.count} items"
         node, count = self._top, self.count
         path: list[int] = []
@@ -339,7 +341,9 @@ class CountedTree:
         return branches, node
 
     def _owned(self, node: TreeNode) -> TreeNode:
-        """Returns `node` if it is owned, and otherwise an owned copy, because a fork may share it."""
+        """Returns a version of `node` that may be changed in place: `node` itself if it is owned, or else a copy. A
+        node that is not owned may be shared with a fork of the tree.
+        """
         pager = self._pager
         if node.owner is pager.owner:
             return node
@@ -432,9 +436,10 @@ class CountedTree:
 
     def _maybe_divide(self, branch: Branch, at: int, edge: int) -> bool:
         """Splits the child at position `at` until each part fits into a page or cannot be split, and returns whether it
-        did. `branch` and the child must be owned.
+        split anything. `branch` and the child must be owned.
 
-        At an `edge`, only the outermost item or child is split off, so that the pages of a queue are full.
+        After an insertion at an `edge`, only the outermost item or child is split off. Splitting in the middle would
+        leave all pages half empty in a tree that grows at one end, such as a queue.
         """
         left = branch.children[at]
         assert left is not None, "a changed child is in memory"
@@ -494,11 +499,11 @@ class CountedTree:
     # --- Encoding -----------------------------------------------------------------------------------------------------
 
     def encode(self, spliced: list[tuple[int, bytes]]) -> tuple[list[Any], int]:
-        """Numbers and encodes the changed pages. For each it appends to `spliced` the page's number and the byte edits
-        that turn its old content into the new.
+        """Encodes the changed pages, and assigns page numbers to new ones. For each page it appends `(page number,
+        edits)` to `spliced`; the edits turn the page's old bytes into the new.
 
-        Returns the top node as an array that `decode_tree` reads, and the bytes that the tree counts for in a quota.
-        Neither this tree nor a fork of it may be used afterwards.
+        Returns the top node as an array for `decode_tree`, and the bytes that the tree counts toward a quota. Neither
+        this tree nor a fork of it may be used afterwards.
         """
         top = self._top
         if isinstance(top, Branch):
@@ -549,10 +554,11 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
 
 
 def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
-    """Returns whether the `right` half of a split node should keep the node's stored page, so that fewer bytes change.
+    """Returns whether the `right` half of a split tree node takes over the node's stored page, while the left half gets
+    a new one. The aim is to write as few bytes as possible.
 
-    A large item always keeps its page. Otherwise inserting an item beside it would write both items, which may exceed
-    the size limit of a commit.
+    A large item always keeps its page. If it moved, inserting an item beside it would write both items, which may
+    exceed the size limit of a commit.
     """
     if isinstance(left, Leaf) and len(left.stored) > 2 * page_bytes:
         stored: list[bytes] = decode_fields(left.stored)
@@ -562,8 +568,8 @@ def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
 
 
 def _edge_of(branches: list[Branch], path: list[int], at: int, length: int) -> int:
-    """Returns -1 if an item is the first of its tree, 1 if it is the last, and otherwise 0. The item is at position
-    `at` among the `length` items of its leaf, to which `path` leads through `branches`.
+    """Returns -1 if an item is the first of its tree, 1 if it is the last, and otherwise 0. `path` leads through
+    `branches` to the item's leaf. The leaf has `length` items, and this one is at position `at`.
     """
     if not at and not any(path):
         return -1

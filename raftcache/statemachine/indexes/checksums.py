@@ -36,8 +36,8 @@ _DATA: Final[int] = TABLE_DATA[0]
 
 
 class RecordChecksums:
-    """Holds the checksum of the current stored record of each key of a shard. After a lost disk write, the store
-    returns an outdated record, which is detected because its checksum is missing here. Other tables are ignored.
+    """Detects the outdated records that a shard's store returns after a lost disk write. It holds the checksum of each
+    key's current record, so a record whose checksum is missing here is outdated. It covers only `TABLE_DATA`.
 
     A record is *listed* once its checksum is here. After a state is loaded, `extend` lists its records in steps.
 
@@ -46,9 +46,9 @@ class RecordChecksums:
     """
 
     def __init__(self, *, count: int = 0, state_hash: int = 0, revision: int = 0) -> None:
-        """Starts with nothing listed, for a loaded state that has `count` records, `state_hash` and `revision`."""
+        """Starts without checksums. The arguments are the loaded state's number of records, hash and revision."""
         self._cursor = TABLE_DATA if count else _DATA_END
-        """The record key below which all records of the loaded state are listed."""
+        """The record key at which `extend` continues. All records before it are listed."""
         self._unlisted_count = count
         self._unlisted_hash = state_hash
         """The sum of the checksums of the records that `extend` has yet to list."""
@@ -72,7 +72,7 @@ class RecordChecksums:
             raise _outdated_error(key, record)
 
     def add(self, key: bytes, record: bytes) -> None:
-        """Notes a record that is being stored."""
+        """Accounts for the checksum of `record`, which is being stored under `key`."""
         if key[0] != _DATA:
             return
         if self._awaits_listing(key, record):
@@ -96,9 +96,10 @@ class RecordChecksums:
         self._count -= 1
 
     def extend(self, stored: Records, is_replaced: Callable[[bytes], bool]) -> None:
-        """Lists the next few records of the loaded state. `is_replaced` says whether the memtable has a key.
+        """Adds the checksums of the next few records in `stored`, the loaded state. It skips a key if `is_replaced`
+        says that the memtable has a newer version.
 
-        Raises: `Corruption` if they turn out not to be the records that were loaded.
+        Raises: `Corruption` if records have gone missing or become outdated since the state was loaded.
         """
         size = 0
         for count, (key, record) in enumerate(stored.scan(self._cursor, _DATA_END)):
@@ -122,7 +123,7 @@ class RecordChecksums:
         return self._unlisted_count > 0 and key >= self._cursor and verify_record(key, record) <= self._loaded_revision
 
     def _count_unlisted(self, record: bytes, change: int) -> None:
-        """Adds `record` to the count and the checksum sum of the unlisted records, or subtracts it if `change` is -1."""
+        """Updates the totals of the records that are not listed yet. `change` is 1 to add `record`, or -1 to remove it."""
         self._unlisted_count += change
         self._unlisted_hash += change * hash_of(record)
 

@@ -25,8 +25,8 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of age queues. Keys that existed before the policy was created are sorted into them by age. The ages
-within one queue differ by up to a fifth.
+"""The number of queues into which backfilled keys are sorted, by the age of their last write. The ages within one queue
+differ by up to 20 %.
 """
 FROM_PEER: Final = AGES
 """The index of LRU's queue for the keys that are copied from another replica's eviction order."""
@@ -44,12 +44,12 @@ SMALL_PERCENT: Final = 10
 USES_MAX: Final = 3
 """The most uses of a key that S3-FIFO counts, as in the paper."""
 MOVES_PER_VICTIM: Final = 16
-"""How many used keys S3-FIFO may move on average to find one unused key. Without a limit, one victim could take three
-passes over all keys.
+"""How many recently used keys S3-FIFO may requeue, on average, while it looks for one key to evict. Without a limit,
+that search could take three passes over all keys.
 """
 MOVES_SAVED_MAX: Final = 4096
-"""The cap on S3-FIFO's budget for requeuing used keys, which grows while victims are easy to find. That many moves take
-about 2 ms.
+"""The most moves (see `MOVES_PER_VICTIM`) that S3-FIFO may save up while keys to evict are easy to find. That many
+moves take about 2 ms.
 """
 _QUEUE_SHIFT: Final = 2
 
@@ -65,8 +65,8 @@ class EvictionPolicy:
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
-        """The number of backfilled keys, which is a budget for evictions until the backfill is complete: the leader
-        subtracts `LEARNED_PER_VICTIM` for each victim, unless the eviction is urgent.
+        """A budget that keeps evictions from outrunning the backfill. Each backfilled key adds 1. Until the backfill is
+        complete, the leader subtracts `LEARNED_PER_VICTIM` for each key that it evicts, unless the eviction is urgent.
         """
 
     def on_write(self, key: bytes) -> None:
@@ -82,7 +82,7 @@ class EvictionPolicy:
         return handle != NO_HANDLE
 
     def on_evicted(self, key: bytes) -> None:
-        """Stops tracking a key that the log has evicted."""
+        """Stops tracking a key whose eviction was applied from the log."""
         self.queues.discard(key)
 
     def discard(self, key: bytes) -> None:
@@ -151,11 +151,11 @@ class S3FifoPolicy(EvictionPolicy):
         return True
 
     def on_evicted(self, key: bytes) -> None:
-        """Stops tracking a key that the log has evicted.
+        """Stops tracking a key whose eviction was applied from the log.
 
-        If another replica chose the key, this replica chooses a victim too, so that their queues advance alike. Both
-        choose the same key if they have seen the same uses. Otherwise the local victim stays, and is evicted first if
-        this replica becomes leader.
+        If another replica chose the key, this replica chooses a victim too, to keep its queues in step. Both choose the
+        same key if they have seen the same uses. If they differ, this replica's choice stays in `CHOSEN`, and is
+        evicted first should this replica become leader.
         """
         queues = self.queues
         handle = queues.handle_of(key)

@@ -29,8 +29,8 @@ class ExpiryIndex:
         self.leased: dict[tuple[int, bytes], int] = {}
         """The expiry, in shard time, of each `(namespace, key)` that has both a TTL and a lease."""
         self.added = 0
-        """The number of keys that have gained a TTL since the state was loaded. The removal of expired keys must keep
-        up with this counter.
+        """The number of keys that have gained a TTL since the state was loaded. Expired keys must be removed as fast as
+        this number grows.
         """
 
     def of(self, namespace: int) -> ScoredKeySet:

@@ -35,7 +35,9 @@ BLOCK_KEYS: Final = 32
 memory.
 """
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
-"""The number of keys at which a block is split. Larger blocks would slow scans, which read two blocks."""
+"""The number of keys at which a block is split. Larger blocks would slow scans, because checking a scan rereads all
+keys of its first and last block.
+"""
 PICK_BLOCKS_MAX = 256
 """The most blocks of fingerprints that `pick_random` looks at. If there are more, it samples every n-th from a random
 start, which is nearly uniform.
@@ -56,7 +58,7 @@ class Fingerprints:
         self._starts: list[bytes] = []
         self._fingerprints: list[str] = []
         self._end = TABLE_DATA
-        """The record key below which all keys are fingerprinted.
+        """How far `extend` has got: every key below this one has a fingerprint.
 
         Invariant: `_starts` ascend from `TABLE_DATA`, and lie below this key.
         """
@@ -66,8 +68,8 @@ class Fingerprints:
         All keys without a fingerprint yet count as one block.
         """
         self.tombstone_run_max = 0
-        """The most keys removed from one block since `forget_removals`. A high count means that a range was emptied;
-        scattered removals keep it low.
+        """Estimates the longest run of adjacent tombstones in the memtable, as the most keys removed from one block
+        since `forget_removals`. A long run can cause an early flush of the memtable.
         """
 
     def __len__(self) -> int:
@@ -155,7 +157,9 @@ class Fingerprints:
                     return
 
     def forget_removals(self) -> None:
-        """Resets the counts of removed keys. Call it when the write-back of their tombstones begins."""
+        """Resets `tombstone_run_max` and the per-block counts of removed keys. They track the tombstones in the
+        memtable, so call it when the memtable starts being written to the database.
+        """
         self._removed, self.tombstone_run_max = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
@@ -215,7 +219,7 @@ def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
 
 
 def _compare(keys: list[bytes], prints: str) -> None:
-    """Raises `Corruption` unless `keys` match the unordered fingerprints `prints` in count and sum."""
+    """Raises `Corruption` unless the fingerprints of `keys` have the same count and sum as those in `prints`."""
     if len(keys) != len(prints) or (sum(map(_digest, keys)) - sum(map(ord, prints))) & 0xFFFF:
         raise _hidden_keys_error(f"{len(keys)} are found where {len(prints)} were written, or they are others")
 

@@ -18,7 +18,7 @@ _HASH_MASK: Final = (1 << 60) - 1
 
 
 class GhostQueue:
-    """An approximate set of the keys that were added last, which stores only a 16-bit hash of each."""
+    """An approximate set of the most recently added keys. It stores only a *fingerprint* of each: a 16-bit hash."""
 
     def __init__(self) -> None:
         self._buckets = [""]

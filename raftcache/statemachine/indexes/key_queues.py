@@ -142,7 +142,7 @@ class KeyQueues:
                 handle = newer[handle]
 
     def _set_key(self, handle: int, escaped: bytes) -> None:
-        """Stores an escaped key, or the empty one, under `handle`."""
+        """Stores a key, with any `SEPARATOR` in it already escaped, under `handle`. An unused handle gets `b""`."""
         keys = self._pages[handle // PAGE_KEYS].split(SEPARATOR)
         keys[handle % PAGE_KEYS] = escaped
         self._pages[handle // PAGE_KEYS] = SEPARATOR.join(keys)
@@ -176,7 +176,9 @@ class KeyQueues:
         self._buckets[bucket] = handle
 
     def _grow(self) -> None:
-        """Adds one free handle, and one bucket that takes half the keys of an older one. All handles must be in use."""
+        """Makes room for one more key: adds a free handle, and splits one bucket of the hash table (linear hashing).
+        All handles must be in use.
+        """
         self._free = len(self._hashes)
         for column in (self.marks, self._queues, self._older, self._newer, self._hashes, self._next):
             column.append(0)

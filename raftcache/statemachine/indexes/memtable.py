@@ -44,9 +44,8 @@ class SortedKeyRuns:
     def __init__(self) -> None:
         self._new: list[bytes] = []
         self._runs: list[list[bytes]] = []
-        """The sorted runs.
-
-        A key that `take` removed leaves `b""` behind, because closing the gaps would move a megabyte each time.
+        """The sorted runs. `take` overwrites a key with `b""` instead of deleting it, because each deletion would shift
+        the rest of the list.
         """
         self._heads: list[tuple[bytes, int, int]] = []
         """The merge heap of `take`: for each run its next key, the run's number, and the key's position in it."""
@@ -142,9 +141,10 @@ class Memtable:
         return key in self.active or key in self.frozen
 
     def prefetch(self, keys: list[bytes]) -> None:
-        """Loads the recently buffered records of `keys` into the CPU cache. It changes nothing.
+        """Loads the recently buffered records of `keys` into the CPU cache, to speed up later lookups.
 
-        A lookup is four cache misses in a row. In loops as short as these, the CPU overlaps the misses of several keys.
+        One lookup waits for four cache misses in a row. The tight loops here let the CPU overlap the misses of several
+        keys.
         """
         for record in [self.active.get(key) for key in keys]:
             if record:

@@ -79,7 +79,7 @@ class ScoredKeySet:
                     yield int.from_bytes(plain[:SCORE_BYTES], "big"), plain[SCORE_BYTES:]
 
     def first(self, score_max: int, most: int) -> list[bytes]:
-        """Returns up to `most` keys with the lowest scores, none of them above the given score."""
+        """Returns up to `most` keys whose score is at most `score_max`, lowest first."""
         keys: list[bytes] = []
         if score_max >= self._score_min:
             for score, key in self.since(0):

@@ -36,8 +36,8 @@ PAGE_NAMESPACES: Final = (PAGES, GARBAGE)
 
 ID_BYTES: Final = 16
 ROOT_HEAD: Final = Struct(">BQ16sQ")
-"""The head of a collection's root: its `ValueType`, the bytes that it counts for in a quota, its id, and the number of
-pages that it has ever had. Pages are numbered from 1.
+"""The header of a collection's root: its `ValueType`, the bytes charged to the quota, its id, and the highest page
+number that it has ever used. Pages are numbered from 1.
 """
 _ID_AT: Final = 9
 _NUMBER_BYTES: Final = 8
@@ -68,7 +68,9 @@ def id_of_root(root: bytes) -> bytes:
 
 
 def root_head_of(record: bytes | None) -> bytes:
-    """Returns the `ROOT_HEAD` in a key's `record`, or b"" if the record holds no collection or is None."""
+    """Returns the collection's header (`ROOT_HEAD`) from a key's `record`, or b"" if `record` is None or holds no
+    collection.
+    """
     if record is None or not record[1] & COLLECTION:
         return b""
     at = value_offset(record)
@@ -88,7 +90,7 @@ def check_root(root: bytes) -> None:
 
 
 def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
-    """Returns the key and the value of a record that marks all pages of the collection with this root for deletion."""
+    """Returns the `(key, value)` of a garbage record, which marks all pages of the collection `root` for deletion."""
     return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, last_page_number_of(root) + 1)])
 
 
@@ -98,7 +100,7 @@ def encode_ranges(ranges: list[PageRange]) -> bytes:
 
 
 def decode_ranges(value: bytes) -> list[PageRange]:
-    """Returns the ranges of unused page numbers that the `value` of a record in `GARBAGE` lists."""
+    """Decodes the `value` of a `GARBAGE` record into ranges of unused page numbers."""
     return list(_RANGE.iter_unpack(value))
 
 

@@ -24,9 +24,9 @@ PAGE_HEAD_BYTES: Final = 16
 NODE_BYTES: Final = 10 + DATA_PREFIX_BYTES
 """The bytes that each key takes in a B-tree leaf page in addition to its own length."""
 RECORD_BYTES: Final = RECORD_BYTES_MIN + 8
-"""The bytes that a record adds to its value: the mean of a record with a TTL and one without."""
+"""The overhead of a record in bytes, beyond the value that it holds: the mean of records with and without a TTL."""
 SMALL_NODE_BYTES: Final = 255
-"""The combined size of a key and its record at which sixteen such pairs fill a leaf page."""
+"""The maximum size of a small LMDB node, which is a key with its record. Sixteen of this size fill a leaf page."""
 INLINE_BYTES_MAX: Final = 2040
 """The largest combined size of a key and its record that LMDB keeps in a leaf page. A larger record gets whole pages of
 its own.
@@ -77,10 +77,10 @@ def records_per_leaf(record_key_bytes: int, record_bytes: int) -> int:
 
 
 def _part_of_leaf(size: int) -> int:
-    """Estimates the bytes of a B-tree leaf page that an item of `size` bytes uses up, including its share of the slack.
+    """Estimates the bytes that an item of `size` bytes takes in a B-tree leaf page, with its share of the unused space.
 
-    Leaves that split in halves are about two thirds full (Yao 1978: ln 2). For large items it matters how many fit in a
-    page.
+    Leaves that split in halves are about two thirds full (Yao 1978: ln 2). For large items, the estimate depends on how
+    many whole ones fit in a page.
     """
     if size <= SMALL_NODE_BYTES:
         return size * 3 >> 1

@@ -40,9 +40,9 @@ TABLE_SESSIONS = b"S"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
-"""The namespace of the cluster metadata, which only nodes can access. It alone is not divided into slots."""
+"""The namespace of the cluster metadata, which only nodes can access. It is the only namespace without slots."""
 FIRST_NAMED_NAMESPACE: Final = 16
-"""The lowest number of a namespace that users create. Those below it, except the default one, are internal."""
+"""Namespaces that users create are numbered from here. Lower numbers are the default and the internal namespaces."""
 
 DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")
@@ -187,7 +187,7 @@ def value_offset(record: bytes) -> int:
 
 
 def _lifetime_end(flags: int) -> int:
-    """Returns the offset after the head and the optional lifetime in a key's record with these flags."""
+    """Returns the offset in a key's record after the fixed head and, if `flags` has them, the lease and TTL fields."""
     return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
 
 

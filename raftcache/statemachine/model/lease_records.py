@@ -29,7 +29,9 @@ FENCES: Final = 5
 LEASE_KEYS_MAX: Final = 256
 """The most keys of one lease. With small values, removing that many blocks the event loop for a few milliseconds."""
 LEASE_KEY_BYTES_MAX: Final = 256 << 10
-"""The most bytes in the encoded list of a lease's keys, which each new key rewrites. Only long keys reach it."""
+"""The most bytes in the encoded list of a lease's keys. It is limited because adding a key rewrites the whole list.
+With short keys, `LEASE_KEYS_MAX` is reached first.
+"""
 LOCK_CLAIMS_MAX: Final = 1024
 """The most claims to one lock, counting holder and waiters. Each new claim rewrites the queue of at most 8 KiB."""
 LOCK_VALUE_BYTES_MAX: Final = 1024
@@ -40,7 +42,9 @@ FENCE_TTL_MS: Final = 30 * 86_400_000
 Without a limit, old locks would take space for ever.
 """
 FENCE_TOKEN_BYTES: Final = 8
-"""The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
+"""The length of the fencing token with which a fence record's value begins. The number of the lock's namespace may
+follow the token.
+"""
 
 _NAME_HASH_BYTES: Final = 20
 """The length of a lock name's hash in a record's key. The hash must be cryptographic, so that no user can choose a name
@@ -96,14 +100,13 @@ def lock_key(namespace: int, name: bytes) -> bytes:
 
 
 def namespace_of_lock(key: bytes) -> int:
-    """Returns the namespace number in a key from `lock_key`, which may have a record's prefix before it."""
+    """Returns the namespace number in a key that `lock_key` has made. Any prefix before that key is ignored."""
     return int.from_bytes(key[-_NAME_HASH_BYTES - 4 : -_NAME_HASH_BYTES], "big")
 
 
 def fence_key(slot: Slot, namespace_name: str, name: bytes) -> bytes:
-    """Returns the key under which `slot` stores the highest fencing token of the lock `name` in the named namespace.
-
-    It depends on the namespace's name, because a restore gives the namespace another number.
+    """Returns the key under which `slot` stores the highest fencing token of the lock `name`. The key is derived from
+    the namespace's name rather than its number, because restoring a backup changes the number.
     """
     return tag_of(slot) + blake2b(namespace_name.encode() + b"/" + name, digest_size=_NAME_HASH_BYTES).digest()
 
@@ -115,8 +118,8 @@ def decode_members(listed: bytes) -> list[LeasedKey]:
 
 
 def measure_members(listed: bytes, joining: list[LeasedKey]) -> tuple[int, int]:
-    """Returns the key count and byte size that a lease's encoded key list would have with the keys `joining` added.
-    Keys that are already `listed` count once.
+    """Returns the key count and byte size that `listed`, a lease's encoded key list, would have after adding the keys
+    in `joining`. A key that is in both counts once.
     """
     added = [item for item in map(_encode_member, joining) if _SEPARATOR + item not in listed]
     return listed.count(_SEPARATOR) - 1 + len(added), len(listed) + sum(map(len, added))

@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.statemachine.model.slots import SLOT_COUNT, bytes_with_crc, slot_of
 
 PLAIN_KEY_BYTES_MAX: Final = 448
-"""The longest key that is stored as it is. It is part of the format."""
+"""The length of the longest key that is stored unshortened. This number is part of the storage format."""
 _DIGEST_CHARACTERS: Final = 40
 FOLDED_KEY_BYTES: Final = PLAIN_KEY_BYTES_MAX + _DIGEST_CHARACTERS + 2
 """The length of the shortened form under which a key longer than `PLAIN_KEY_BYTES_MAX` is stored."""

@@ -12,8 +12,8 @@ from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 REVISIONS_PER_MS: Final = 250
-"""How much a restored cluster's first revision grows with each millisecond of wall-clock time. At this rate, revisions
-run out in the 2090s.
+"""A restored cluster takes its first revision from the wall clock, at this many revisions per millisecond. At this
+rate, revisions run out in the 2090s.
 """
 COUNTED_FROM_MS: Final = 1_767_225_600_000
 """The wall-clock time from which restore revisions are counted: 2026-01-01, before the first release."""
@@ -39,12 +39,12 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
 
 
 def session_number_min(revision: int) -> int:
-    """Returns the lowest session number that a shard may give out at this revision.
+    """Returns the lowest session number that a shard may give out at `revision`. This keeps a restored shard from
+    reusing the old cluster's session numbers.
 
     The result is a quarter of the revision, or 0 in a cluster that was never restored. It has at most 47 bits.
 
-    A restored shard must not reuse the old cluster's session numbers. Its first revision grows by 250 for each
-    millisecond of wall-clock time, so the result grows by 62. The result thus exceeds all old numbers, unless the old
-    shard opened more than 62 sessions per millisecond.
+    A restore takes its first revision from the wall clock, at 250 revisions or 62 session numbers per millisecond. So
+    the result exceeds all old numbers, unless the old shard opened more than 62 sessions per millisecond.
     """
     return revision >> 2 if revision >= RESTORED_MIN else 0

@@ -19,7 +19,9 @@ _OUTCOME: Final[DataclassFormat[Result | SentError]] = DataclassFormat(
     "a result", dict(enumerate([SentError, *get_args(Result)]))
 )
 _PLAIN: Final = Struct(">xQ")
-"""The encoding of a write result that carries only a revision: a zero byte and the revision. It halves the CPU time."""
+"""A short encoding for a write result that carries only a revision: a zero byte and the revision. It takes half the CPU
+time of the general encoding.
+"""
 _PLAIN_BYTES: Final = _PLAIN.size
 
 

@@ -127,7 +127,9 @@ class PutManyResult:
     refused: tuple[int, ...] = ()
     """The ascending positions in the batch of the puts that were refused."""
     failure: Failure | None = None
-    """Why the refused puts failed, or None if the shard does not own the slot of one of them."""
+    """The one failure that is reported for all refused puts. None stands for `WrongShard`: at least one of them is in a
+    slot that this shard does not own.
+    """
 
     def check_fields(self) -> None:
         """Raises `ValueError` unless the refused positions ascend and lie within the batch."""
@@ -184,8 +186,8 @@ class ListKeysResult:
     revision: Revision
     entries: list[KeyEntry]
     next_cursor: int
-    """The cursor of the next page. It is `ListKeys.hi` after the last page, and `ListKeys.lo` while the shard is still
-    building its `SlotIndex`.
+    """The cursor of the next page, or `ListKeys.hi` after the last page. While the shard is still building its
+    `SlotIndex`, the cursor stays at `ListKeys.lo`, so that the caller asks again.
     """
 
 
@@ -196,7 +198,9 @@ class PickKeyResult:
     revision: Revision
     stored_key: bytes
     weight: int
-    """The number of the namespace's keys in the shard, or 0 if none of them is in the range."""
+    """The shard's weight in a random choice among shards: its number of keys in the namespace, or 0 if none is in the
+    range.
+    """
 
 
 @dataclass(slots=True)

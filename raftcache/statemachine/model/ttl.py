@@ -22,9 +22,8 @@ TIME_OF_DAY_MS_MAX: Final = 10**13
 A value outside this range was mistakenly given in seconds or microseconds.
 """
 RENEW_BELOW_PERCENT: Final = 90
-"""A read renews a sliding TTL only if less than this share of it is left.
-
-So a hot key costs ten log entries per TTL.
+"""A read renews a sliding TTL only if less than this percentage of it is left. So even a hot key costs only ten log
+entries in the span of one TTL.
 """
 
 

@@ -16,9 +16,10 @@ from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 SPANS_PER_RANGE_MAX: Final = 16
-"""The most parts into which a watch's resume token may divide one slot range of a shard.
+"""The most `RevisionSpan`s that a watch's resume token may have for one slot range of a shard.
 
-A token has several if it comes from a node that knows of more splits. Each part costs time for every event.
+A token has several if the node that issued it knew of splits that this node does not know yet. Each span costs time for
+every event.
 """
 
 _VERSION: Final = 1
@@ -37,7 +38,7 @@ class WatchPosition:
     spans: list[RevisionSpan]
     """The slot ranges with their last seen revisions. Invariant: the ranges do not overlap."""
     namespace: int = 0
-    """The number of the watched namespace. It reveals if the namespace was dropped and created again."""
+    """The number of the watched namespace. It no longer matches if the namespace was dropped and created again."""
 
     def encode(self) -> str:
         """Returns the resume token."""

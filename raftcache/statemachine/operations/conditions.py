@@ -116,9 +116,10 @@ def all_hold(conditions: Conditions, state: WriteSet) -> bool:
 
 
 def guard_accesses(conditions: Conditions, namespace: int) -> list[KeyAccess]:
-    """Returns a write access to the lock of each fencing check in `conditions`.
+    """Returns a write access to the lock of each guard (fencing check) in `conditions`.
 
-    Presenting a fencing token counts as writing the lock, because a high token makes the slot refuse the lock's holder.
+    A guard counts as a write because it can shut out the lock's holder: once a slot has seen a higher fencing token, it
+    refuses the holder's.
     """
     return [lock_access(each.value, namespace, writes=True) for each in conditions if each.kind is ConditionKind.GUARD]
 

@@ -50,7 +50,9 @@ class LeaseOperation(Operation):
         self.requester = requester  # type: ignore[misc] # the subclasses have the slot
 
     def key_namespace(self) -> int:
-        """Returns the namespace that must exist: that of the operation's key or lock, or else the default one."""
+        """Returns the namespace of the operation's key or lock, or the default namespace if it has neither. The
+        operation runs only if that namespace exists.
+        """
         return DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> Result:
@@ -111,9 +113,9 @@ class GrantLease(LeaseOperation):
 
 @dataclass(slots=True)
 class KeepAlive(_LeaseIdOperation):
-    """An operation that restarts the TTL of a lease. It takes no revision. Result: a `LeaseResult`.
+    """An operation that restarts the TTL of a lease, without advancing the revision. Result: a `LeaseResult`.
 
-    A lease without an owner belongs to the requester from then on.
+    If the lease has no owner, the requester becomes its owner.
     """
 
     lease: int
@@ -216,7 +218,9 @@ class Lock(LeaseOperation):
         return LOCK_VALUE_BYTES_MAX
 
     def execute(self, table: KeyTable) -> Result:
-        """Grants a lease in the lock's queue, unless the queue is full, or `if_free` is set and the lock is held."""
+        """Creates a lease and queues it for the lock. It only reports the lock's state if the queue is full, or if
+        `if_free` is set and the lock is held.
+        """
         lock = lock_key(self.namespace, self.name)
         if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
             return _lock_result(table, lock, 0)
@@ -230,9 +234,9 @@ class ObserveLock(LeaseOperation):
 
     Result: a `LockResult`.
 
-    The node that receives the request delays it for up to `wait_ms`. With a `lease`, the request waits while that lease
-    is queued. Without one, it waits while the holder has the fencing token `known_token`. `wait_ms` and `known_token`
-    are not encoded, so the leader responds at once.
+    It is a long poll of up to `wait_ms`. With a `lease`, the request waits while that lease is queued. Without one, it
+    waits while the holder has the fencing token `known_token`. The node that receives the request does the waiting.
+    `wait_ms` and `known_token` are not sent to the leader, which responds at once.
     """
 
     name: bytes
@@ -284,7 +288,9 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
-    """Returns the state of the lock with this `lock_key`, for a caller with the live `lease` (0 for none)."""
+    """Returns a lock's holder and number of waiters, and whether the caller's `lease` is among them. `lock` comes from
+    `lock_key`. `lease` is a live lease, or 0 for none.
+    """
     queue = leases.queue(table, lock)
     holder = table.get(key_of(queue[0]), LEASES) if queue else None
     if holder is None:

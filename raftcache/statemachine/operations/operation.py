@@ -60,8 +60,8 @@ class Operation:
 
     @staticmethod
     def grows() -> bool:
-        """Returns whether the operation may add data, so that it is refused when the disk or the shard is full. Once
-        the log's reserved space runs low, all other writes are refused too.
+        """Returns whether the operation may add data. If so, it is refused when the disk or the shard is full. Other
+        writes are refused only once the log's reserved space runs low.
         """
         return True
 
@@ -98,8 +98,8 @@ class Operation:
     def request_bytes(self) -> int:
         """Returns the approximate memory of the operation while it is in flight, in bytes.
 
-        It must be at least the encoded size. Log entries and messages are filled by this number, and an entry that
-        outgrew its frame could never be replicated.
+        It must be at least the encoded size, because it decides how many operations go into a log entry or message. An
+        entry too large for a frame could never be replicated.
         """
         return REQUEST_OVERHEAD_BYTES
 
@@ -113,7 +113,7 @@ class Operation:
 
 
 def check_internal(operation: Operation, *, internal: bool) -> None:
-    """Raises `InvalidRequest` unless a node itself has sent `operation`."""
+    """Guards an operation that only nodes may send: raises `InvalidRequest` unless its sender is `internal`."""
     if not internal:
         raise InvalidRequest(f"{type(operation).__name__} is a command of the cluster itself; clients cannot send it")
 

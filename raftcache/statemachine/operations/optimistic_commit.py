@@ -63,10 +63,10 @@ class OptimisticCommit(Operation):
 
     `seen` pairs each key with its `version_tag_of` at the time of the read.
 
-    `replies` holds the `(session stamp, reply)` of each transaction in the commit. If a session does not accept its
-    stamp as new, nothing is applied. A commit of one transaction then gets its result from the session; a retry gets
-    the cached result. A commit of several transactions gets a `Failure`, and they must be committed one by one.
-    Sessions never cache the failure of such a commit.
+    `replies` holds the `(session stamp, reply)` of each transaction in the commit. Nothing is applied unless every
+    stamp is new to its session. If one is not, and it is the only transaction, the session supplies the result, such as
+    the cached result for a retry. If there are several transactions, the result is a `Failure`, which sessions never
+    cache, and the caller must commit them one by one.
 
     Result: a `CommitResult`.
     """
@@ -77,8 +77,8 @@ class OptimisticCommit(Operation):
     replies: list[tuple[SessionStamp, bytes]]
     namespace: U32 = DEFAULT_NAMESPACE
     key_set: KeySetTag = b""
-    """The expected prefix of `NamespaceTable.key_set_tag_of`, which changes whenever a key is created or removed. It is
-    b"" if the transactions have neither listed nor counted keys.
+    """Makes the commit fail if keys were created or removed since its transactions listed or counted them. It is the
+    namespace's tag at that time (`NamespaceTable.key_set_tag_of`), or a prefix of it. b"" skips the check.
     """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -122,8 +122,8 @@ class OptimisticCommit(Operation):
         return size
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the expected bytes of values in the result, which is 0 unless the commit has exactly one transaction.
-        Such a commit may return the cached reply of an earlier attempt, assumed to be as large as this attempt's reply.
+        """Estimates the bytes of values in the result. A commit of one transaction may be a retry and return its cached
+        reply, so the estimate is the size of that transaction's reply. For any other commit it is 0.
         """
         return len(self.replies[0][1]) if len(self.replies) == 1 else 0
 
@@ -169,10 +169,9 @@ class CheckUnchanged(Operation):
     seen: list[tuple[bytes, VersionTag]]
     namespace: U32 = DEFAULT_NAMESPACE
     next_key: bytes = b""
-    """A key that the caller will read next, or empty. It is not compared, and only counts towards the hot keys."""
+    """A key that the caller will read next, or empty. It is not compared, and only feeds the hot-key statistics."""
     key_set: KeySetTag = b""
-    """The expected prefix of `NamespaceTable.key_set_tag_of`, which detects created or removed keys; b"" for no check.
-    """
+    """A tag that detects created or removed keys, like `OptimisticCommit.key_set`. b"" skips the check."""
 
     @staticmethod
     def writes() -> bool:
@@ -190,7 +189,7 @@ class CheckUnchanged(Operation):
         return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen) + len(self.next_key)
 
     def read(self, keys: KeyTable) -> CheckUnchangedResult:
-        """Compares the version tags with those of the shard's `keys`. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Compares the version tags in `seen` with the current ones. Raises: `Corruption`, `UnsupportedVersion`."""
         unchanged = all(version_tag_of(keys.get(key, self.namespace)) == tag for key, tag in self.seen)
         if self.key_set and not keys.namespaces.key_set_tag_of(self.namespace).startswith(self.key_set):
             unchanged = False

@@ -64,7 +64,7 @@ class Transaction(Operation):
                     metadata=limit_metadata("transaction_operations_max", items_max, count),
                 )
         key_by_slot: dict[Slot, bytes] = {}
-        """One key of each slot."""
+        """An example key for each slot that the transaction touches, to be named in a `CrossSlot` error."""
         size = 0
         for condition in self.conditions:
             condition.check(limits)

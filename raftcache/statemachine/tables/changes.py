@@ -27,10 +27,11 @@ from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import KeyEntry
 
 DATA_BYTES_MAX: Final = 72 << 20
-"""The size in bytes beyond which a `ChangeList` stops keeping the replaced records.
+"""The size in bytes beyond which a `ChangeList` stops keeping the old records of changed keys.
 
-Only the end of a lease, whose keys may hold 256 MiB, can reach this size. Any other command touches at most 32 MiB of
-values, and a step of applying the log ends as soon as a command exceeds the step's work limit.
+Only deleting the keys of an ended lease, which may hold 256 MiB, can reach this size. Any other command touches at most
+32 MiB of values. Such commands do not pile up in one list, because applying pauses as soon as a command exceeds the
+work limit.
 """
 
 
@@ -40,7 +41,7 @@ class ChangeKind(IntEnum):
     PUT = 1
     DELETED = 2
     EXPIRED = 3
-    """The key's TTL or lease ran out. A put that finds an expired key reports this first, at the put's revision."""
+    """The key's TTL or lease ran out. A put over an expired key reports `EXPIRED` and then `PUT`, at one revision."""
     EVICTED = 4
     TTL_CHANGED = 5
     """A sliding TTL or a lease was renewed. This takes no new revision, so the change carries the shard's latest one."""
@@ -73,7 +74,7 @@ class Change:
 
 
 class ChangeList:
-    """The changes of one step of apply, stored as one list for each field of `Change`.
+    """The key changes made by one step of applying the log, stored as one list for each field of `Change`.
 
     Every put adds a change, so this layout avoids an object per change for the garbage collector to track. Read the
     lists directly where speed matters, and iterate otherwise.

@@ -92,7 +92,7 @@ from raftcache.statemachine.tables.usage import NamespaceUsage
 RECORD_WORK_BYTES: Final = 1 << 10
 """The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
 LONG_KEY_WORK: Final = 6
-"""The cost that hashing each byte of a long key adds to `KeyTable.work_bytes`."""
+"""Hashing a long key adds this many times its length to `KeyTable.work_bytes`."""
 NO_PAUSE: Final = 1 << 60
 """A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
@@ -125,8 +125,8 @@ class KeyTable:
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
-        """The revision to which the shard jumped in a restore, or when it opened after a split. It is 0 if neither has
-        happened since the state was loaded. A watch cannot resume across the jump.
+        """A watch cannot resume from before this revision. The shard's revision jumped to it in a restore, or when the
+        shard opened after a split. It is 0 if neither has happened since the state was loaded.
         """
         self.usage = usage
         """The keys and bytes that each namespace holds, by namespace number."""
@@ -139,9 +139,9 @@ class KeyTable:
         self.eviction_policies: dict[int, EvictionPolicy] = {}
         """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
         self.evicted: dict[int, int] = {}
-        """The number of keys that were evicted, by namespace, since the node last emptied this for its metrics."""
+        """The number of keys evicted from each namespace since the node last collected these counts for its metrics."""
         self.expired: dict[int, int] = {}
-        """The number of expired keys that were removed, by namespace, since the node last emptied this."""
+        """The number of expired keys removed from each namespace since the node last collected these counts."""
         self.hits: dict[int, list[bytes]] = {}
         """The keys that local reads have hit, by namespace, for namespaces with an eviction order.
 
@@ -157,7 +157,8 @@ class KeyTable:
         self.ahead_ms = 0
         """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
         self.read_hid_expired_key = False
-        """Whether the current read has hidden a key that has expired by the reader's time, but not yet by `clock_ms`.
+        """Whether the current read has treated a key as expired although the log's time, `clock_ms`, has not reached
+        its expiry. Such an expiry is not final: a new leader could bring the key back.
         """
         self.changed_locks: dict[bytes, None] = {}
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
@@ -186,7 +187,7 @@ class KeyTable:
         key is removed, as in a RENAME.
         """
         self.split_copy_tracker: SplitCopyTracker | None = None
-        """The tracker of changed records while this node copies them for a split, or None."""
+        """Tracks which records change while this node copies the shard for a split. It is None at other times."""
 
     def set_owned_slots(self, ranges: SlotRanges) -> None:
         """Sets the slots that the shard serves to exactly these `[lo, hi)` ranges."""
@@ -263,10 +264,8 @@ class KeyTable:
         return entry is not None and self.if_alive(entry) is None
 
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
-        """Returns a prefix of the list of stored `keys`, without duplicates. It ends with the key that brings the total
-        size of the records to `MAINTENANCE_RECORD_BYTES_MAX` or more.
-
-        That bounds the work of one command that expires, renews or purges keys.
+        """Returns as many of the stored `keys` as one command may expire, renew or purge, in order and without
+        duplicates. It stops once their records add up to `MAINTENANCE_RECORD_BYTES_MAX` or more.
         """
         prefix, size = data_prefix(namespace), 0
         first: list[bytes] = []
@@ -520,7 +519,11 @@ class KeyTable:
         )
 
     def import_record(self, record_key: bytes, record: bytes | None) -> None:
-        """Stores a verified record of the parent shard; None deletes. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Stores a record that a split copies from the parent shard. It must be verified already. If `record` is None,
+        the key is deleted.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         old = self._verified_record(record_key)
         if old is None and record is None:
             self.fingerprints.check_absent(record_key)
@@ -708,9 +711,7 @@ class KeyTable:
         return self.get(key_of(lease), LEASES) is not None
 
     def lease_members(self, lease: int) -> bytes:
-        """Returns the encoded list of the keys, unshortened, that are attached to `lease`. It reads none of their
-        values.
-        """
+        """Returns the full names of the keys attached to `lease`, as an encoded list. It reads none of their values."""
         entry = self.stored(key_of(lease), MEMBERS)
         return NO_MEMBERS if entry is None else entry.value
 
@@ -718,7 +719,7 @@ class KeyTable:
         """Removes a stored lease, its place in a lock's queue and its keys at the current revision, and yields after
         each key.
 
-        The lease goes first. So from the first yield on, readers miss all of its keys.
+        The lease's own record is removed first, so readers see all of its keys vanish at once.
         """
         key = key_of(lease)
         entry = self.stored(key, LEASES)

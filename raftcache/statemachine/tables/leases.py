@@ -48,7 +48,9 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 SEARCHED_LOCKS_MAX: Final = 10_000
-"""How many of a shard's locks `locked_for_ms` reads. If there are more, it assumes that none was released early."""
+"""The most locks that `locked_for_ms` reads while it looks for a lock of one namespace. If the shard has more, it
+assumes that the namespace has one.
+"""
 
 # --- Leases -----------------------------------------------------------------------------------------------------------
 
@@ -81,10 +83,9 @@ def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTe
 
 
 def grant(table: KeyTable, terms: LeaseTerms) -> int:
-    """Creates a lease in the slot of `terms.key`, and returns its id. A lease that claims a lock joins the lock's
-    queue.
+    """Creates a lease in the slot of `terms.key`, and returns its id. A lease for a lock joins the lock's queue.
 
-    It takes a new revision, which becomes part of the id.
+    Granting advances the shard's revision, and the new revision becomes part of the id.
     """
     if terms.is_claim and terms.namespace:
         table.revision = Revision(max(table.revision, table.namespaces.allocation.token_floor))

@@ -88,9 +88,10 @@ class MetaRecord:
 
 @dataclass(slots=True, kw_only=True)
 class AppliedState(MetaRecord):
-    """The position, counts and hashes of a shard's state as of its last flush.
+    """The log position, counts and hashes of a shard's state as of its last flush.
 
-    It is deleted before a write-back and written last in a flush, so its presence marks the store as consistent.
+    Its presence marks the store as consistent: it is deleted before the memtable is written back to the store, and a
+    flush writes it last.
     """
 
     applied_index: Unsigned[Index]
@@ -163,7 +164,9 @@ class SlotOwnership(MetaRecord):
     cached_slots: bytes = b""
     """A bitmap of the slots whose keys clients may have in their caches, or no bytes if there are none."""
     delegation_ms: U32 = 0
-    """For how long a new leader must delay writes to `cached_slots`. It is 0 if there are none."""
+    """How long a new leader must delay writes to `cached_slots`, so that earlier leaders' delegations expire first. It
+    is 0 if no slot is cached.
+    """
 
     def __post_init__(self) -> None:
         if len(self.cached_slots) not in (0, SLOT_BITMAP_BYTES):

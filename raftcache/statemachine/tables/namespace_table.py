@@ -62,10 +62,10 @@ class QuotaDemand:
     `wanted_bytes` and `wanted_keys` say how much it wanted. They are reset once a write of that size fits.
     """
     victim_bytes: int = 0
-    """The moving average of the quota bytes of recently evicted keys, or 0 before the first eviction."""
+    """The moving average of the size of evicted keys, as charged to the quota. 0 before the first eviction."""
 
     def record_victim(self, size: int) -> None:
-        """Adds an evicted key that counted for `size` bytes to the average `victim_bytes`."""
+        """Updates the moving average `victim_bytes` with an evicted key of `size` bytes."""
         self.victim_bytes = (7 * self.victim_bytes + size) >> 3 if self.victim_bytes else size
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
@@ -87,7 +87,9 @@ class NamespaceTable:
         # Each operation looks into the next two. Compiled code reads them faster than the fields of `shares`.
         self.default_ttls_ms: dict[int, int] = {}
         self._usable_since: dict[int, int] = {}
-        """Maps the number of each namespace that is not suspended to the epoch of its last rename, or 0."""
+        """The lowest epoch that a request may have, by namespace number. It is the epoch of the namespace's last
+        rename, or 0. Suspended namespaces are left out.
+        """
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
@@ -128,8 +130,8 @@ class NamespaceTable:
     def keys_within(self, number: int, bytes_max: int) -> int:
         """Estimates how many keys of the namespace `number` fit into `bytes_max` bytes of records, but at least 1.
 
-        The pages of collections are left out, because removing a key reads none of them. Pages are counted only for the
-        whole shard, so the estimate is too high if another namespace has many pages.
+        It subtracts the size of collection pages, because removing a key reads none of them. That size is known only
+        for the whole shard, so the estimate is too high if another namespace has many pages.
         """
         used = self.usage(number)
         # A page counts for up to a half more in its collection's quota than as a record.
@@ -137,7 +139,7 @@ class NamespaceTable:
         return max(1, bytes_max * used.keys // max(1, own_bytes))
 
     def excess(self, number: int) -> tuple[int, int]:
-        """Returns the bytes and keys that an existing namespace holds beyond its share. Free quota is negative."""
+        """Returns the `(bytes, keys)` by which an existing namespace exceeds its quota share; negative if it has room."""
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max
 
@@ -179,8 +181,9 @@ class NamespaceTable:
         return _OUTDATED if epoch < share.namespace.renamed_epoch else _SUSPENDED
 
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
-        """Returns whether a write may add this many bytes and keys to an existing namespace. A write that fits also
-        withdraws the shard's demand for more quota, if it is at least as large as that demand.
+        """Returns whether a write may add this many bytes and keys to an existing namespace.
+
+        The shard stops asking for more quota once a write fits that is at least as large as its `QuotaDemand`.
         """
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):

@@ -54,7 +54,7 @@ class Namespace:
     """The epoch of the list of namespaces at which this namespace was last renamed, or 0 if it never was."""
     suspended_epoch: U64 = 0
     """The epoch of the list of namespaces at which this namespace was suspended, or 0 if it is not suspended. A
-    namespace is suspended just before it loses its name.
+    namespace is suspended just before its name is taken away, as by a rename or a replacement.
     """
 
     def limits(self) -> tuple[int, int]:
@@ -79,19 +79,21 @@ class QuotaAllocation:
     """The list of all namespaces with one shard's share of each quota."""
 
     stamp: tuple[U64, U64]
-    """The term of the catalog leader that last divided the quotas, and this allocation's sequence number among the
-    shard's allocations.
+    """The version of this allocation, as `(term, sequence number)`. The term is that of the catalog leader that last
+    divided the quotas. The sequence number counts this shard's allocations.
     """
     epoch: U64
     """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: U32
-    """The lowest number, without the bit `PINNED`, that a new namespace can get. A namespace with a lower number that
-    is not in `shares` was dropped.
+    """The lowest number that a new namespace can get, ignoring the bit `PINNED`. So if a lower number is missing from
+    `shares`, its namespace was dropped.
     """
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
     token_floor: U64 = 0
-    """The number above which the fencing tokens of named namespaces must lie (`NamespaceList.token_floor`)."""
+    """An upper bound on the fencing tokens that locks had before their namespace was dropped or renamed. Outside the
+    default namespace, new tokens must lie above it. See `NamespaceList.token_floor`.
+    """
 
 
 ALLOCATION: Final = Format("a quota allocation", QuotaAllocation)

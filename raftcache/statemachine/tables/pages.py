@@ -25,10 +25,12 @@ from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
 DELETED_AT_ONCE_MAX: Final = 256
-"""The most unused pages that a client's write deletes itself, which takes about a millisecond."""
+"""The most freed pages that one write deletes at once, in about a millisecond. The rest are marked as garbage."""
 
 GARBAGE_RANGES_MAX: Final = 256
-"""The most ranges of page numbers in one garbage record, which is rewritten whenever some of its pages are deleted."""
+"""The most ranges of page numbers in one garbage record. A record must be small, because it is rewritten whenever some
+of its pages are deleted.
+"""
 
 
 @dataclass(slots=True)

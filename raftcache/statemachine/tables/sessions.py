@@ -55,19 +55,20 @@ DIGEST_BYTES: Final = 16
 operation with the same stamp.
 """
 _DIGEST_FOLLOWS: Final = b"\0"
-"""The first byte of a cached reply that has its operation's digest before the result. No result begins with it."""
+"""Marks a cached reply that consists of this byte, the operation's digest and the result. No encoded result begins with
+this byte.
+"""
 
 PLAIN_REPLY_BYTES = 11 + REPLY_OVERHEAD_BYTES
 """The bytes charged for the cached reply of a plain write, however large its revision is."""
 
 IDLE_ROUNDS = 4
-"""A session counts as idle if it has been unused for more than this many times as long as its user's median session.
-Time is measured in log entries.
+"""A session is idle if its age exceeds this many times the median age of its user's sessions. Age is the number of log
+entries between the session's last use and the user's latest command.
 """
 CLOSE_AT_ONCE_MAX = 64
-"""The most sessions that a leader closes at once to free reply bytes.
-
-By default each holds at most 1/32 of the shard's limit.
+"""The most sessions that a leader closes at once when the shard's cached replies exceed their size limit. By default,
+one session holds at most 1/32 of that limit.
 """
 
 OWNER_WORK_BYTES: Final = 512
@@ -180,7 +181,9 @@ class SessionTable:
         """The hash of each session's stored record, by session id."""
         self._hash = 0
         self._unwritten: dict[int, None] = {}
-        """The ids of the sessions that the current flush has yet to write. Each is written before it next changes."""
+        """The ids of the sessions that the current flush has yet to write. One that is about to change is written
+        first, so that the flush stores it as it was when the flush began.
+        """
         self._records: Records | None = None
         """The store that the current flush writes to."""
 
@@ -200,9 +203,9 @@ class SessionTable:
         return self._hash & HASH_MASK
 
     def sample(self, draw: int) -> bytes:
-        """Returns the encoding of some sessions, for comparison between replicas. Encoding all would take too long.
+        """Encodes a sample of the sessions, for comparison between replicas. Encoding all would take too long.
 
-        The large number `draw` selects the sessions, so equal replicas return equal bytes for the same `draw`.
+        `draw` is a large number that seeds the choice. Identical replicas return the same bytes for the same `draw`.
         """
         sessions = list(self._sessions.values())
         sample = self._reply_bytes.to_bytes(8, "big") + self.last_number.to_bytes(8, "big")
@@ -217,15 +220,16 @@ class SessionTable:
     # --- For a leader, before it proposes ---
 
     def to_close(self, *, opening: int, user: UserId) -> list[ShardSession]:
-        """Returns the sessions that a leader should close before its next commands, to avoid plain LRU eviction.
+        """Returns the sessions that a leader should close before its next commands, so that the table need not evict by
+        LRU. LRU thrashes when there is one active client too many: it closes the session that writes next, so every
+        write reopens a session and evicts the next client.
 
-        With `opening` = n, `user` is opening the n-th new session of a batch. If the table is full and no other user
-        has more sessions, one session of `user` is picked: the least recently used one if it is idle, and otherwise the
-        median one by last use. Plain LRU thrashes when there is one active client too many: it closes the session that
-        writes next, so every write reopens a session and evicts the next client.
+        `opening=n` makes space for the n-th new session of a batch, which `user` is opening. If the table is full and
+        no other user has more sessions, one session of `user` is picked. That is the least recently used one if it is
+        idle, and otherwise the median one by last use.
 
-        With `opening` = 0, it frees memory if the shard nears its limit of reply bytes. It picks the largest sessions
-        of the users with the most reply bytes. That scans all sessions, so call it once per batch.
+        `opening=0` frees memory if the cached replies near the shard's limit. It picks the largest sessions of the
+        users with the most reply bytes. That scans all sessions, so call it once per batch.
         """
         limits, chosen = self._limits, list[ShardSession]()
         if opening:
@@ -251,14 +255,17 @@ class SessionTable:
     # --- For the machine, while it applies ---
 
     def opening_work_bytes(self) -> int:
-        """Returns the cost, in `KeyTable.work_bytes`, of choosing a session to evict at the next `open`, or 0."""
+        """Returns the work that the next `open` spends on choosing a session to evict, in the unit of
+        `KeyTable.work_bytes`. It is 0 while the table has room.
+        """
         return OWNER_WORK_BYTES * len(self._by_owner) if len(self._sessions) >= self._limits.sessions_max else 0
 
     def open(self, owner: UserId, index: Index, position: int, number_min: int) -> int:
-        """Opens a session of the user `owner` for the command at this log position, and returns its id.
+        """Opens a session for the user `owner`, and returns its id. `index` and `position` locate the command in the
+        log.
 
-        The number in the id is at least `number_min`. If there are too many sessions, the user who has the most loses
-        the least recently used one.
+        The counter part of the id is at least `number_min`. If the table is full, the user with the most sessions loses
+        its least recently used one.
         """
         self.last_number = max(self.last_number + 1, number_min)
         assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
@@ -310,8 +317,8 @@ class SessionTable:
         return self._refuse(session, sequence)
 
     def cached_digest(self, stamp: SessionStamp) -> bytes | None:
-        """Returns the hash of the operation whose reply is cached for the write `stamp`. It is empty if the reply was
-        cached without one, and None if no reply is cached. Call it after `admit`.
+        """Returns the operation's hash that was cached with the reply to `stamp`, to tell a retry from another write.
+        It is empty if the reply has no hash, and None if no reply is cached. Call it after `admit`.
         """
         session = self._find(stamp.session, stamp.user)
         reply = None if session is None else session.replies.get(stamp.sequence)
@@ -371,7 +378,9 @@ class SessionTable:
         return session
 
     def cache_run_replies(self, session: ShardSession, sequence: int, revision: int, count: int) -> None:
-        """Caches the replies of `count` successful puts, numbered from `sequence`, with revisions from `revision + 1`."""
+        """Caches the replies of a run of `count` successful puts. Their sequence numbers count up from `sequence`, and
+        their revisions from `revision + 1`.
+        """
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
@@ -445,10 +454,11 @@ class SessionTable:
         self._remove(min([next(iter(of.values())) for of in largest], key=_last_use).id)
 
     def _evict_for_bytes(self, current: ShardSession) -> None:
-        """Closes sessions of the users with the most reply bytes, least recently used first, until a tenth of the byte
-        limit is free. The session in use, `current`, stays if no other has replies.
+        """Closes sessions until the cached replies are down to 90 % of their limit. The margin makes this scan of all
+        sessions rare.
 
-        Freeing a tenth makes this pass over all sessions rare.
+        It begins with the least recently used sessions of the users with the most reply bytes. It stops early if only
+        `current`, the session in use, still has replies.
         """
         target = self._reply_bytes_total_max - self._reply_bytes_total_max // 10
         for session in self._eviction_order(largest_first=False):
@@ -497,7 +507,9 @@ class SessionTable:
         self._touched[session_id] = None
 
     def _remove(self, session_id: int) -> None:
-        """Removes a session from memory, after writing it for the running flush. The next flush deletes its record."""
+        """Removes a session from memory; the next flush deletes its record. If a flush in progress has yet to store the
+        session, it is stored first.
+        """
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id)
@@ -517,7 +529,9 @@ class SessionTable:
     # --- Records ---
 
     def begin_flush(self, records: Records) -> None:
-        """Starts a flush. `flush_some` then writes the changed sessions to `records`, as they are now."""
+        """Starts a flush. Calls of `flush_some` then write the changed sessions to `records`, in the state that they
+        had at this call.
+        """
         assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
         self._unwritten, self._touched = self._touched, {}
         self._records = records
@@ -531,7 +545,9 @@ class SessionTable:
         return not self._unwritten
 
     def _write(self, session_id: int) -> None:
-        """Stores one session of the running flush, or deletes its record if it has ended, and updates the hash."""
+        """Stores one session for the flush in progress, or deletes its record if the session has ended. It also updates
+        the table's hash.
+        """
         records = self._records
         assert records is not None, "a session is written without a flush"
         del self._unwritten[session_id]
@@ -588,7 +604,7 @@ def _size(reply: bytes | int) -> int:
 
 
 def _refused_stamp(stamp: SessionStamp) -> Failure:
-    """Returns the `Failure` for a stamp that is already known to fail its own `check`."""
+    """Returns the error of `stamp.check()` as a `Failure`. The stamp must be invalid."""
     try:
         stamp.check()
     except InvalidRequest as refusal:

@@ -33,7 +33,9 @@ _PAGE = Struct(">B" + "qI12s" * PAGE_SLOTS)
 _SLOT = Struct(">qIQI")
 """One slot in a stored hash page: its size, its record count, and the high 64 and low 32 bits of its sum."""
 _SUM_BYTES: Final = 12
-"""The size of a slot's stored sum. It holds the sum of 2^32 checksums, and no node has the memory for so many records."""
+"""The bytes in which the sum of a slot's checksums is stored. They suffice for 2^32 records, which is more than any
+node has memory for.
+"""
 _SUM_MASK = (1 << 96) - 1
 _LOW_BITS: Final = 0xFFFF_FFFF
 _EMPTY_PAGE = bytes([PAGE_VERSION]) + bytes(_PAGE.size - 1)
@@ -207,10 +209,10 @@ class StateHash:
         self.flush_some(records, SLOT_COUNT)
 
     def delete_stored_pages(self, records: Records) -> None:
-        """Deletes the pages from `records`. The next flush writes them again.
+        """Deletes the hash pages from `records`, so that LMDB packs new keys densely. The next flush restores them.
 
-        They sort right after the keys. If a flush inserted many ascending keys before them, LMDB would leave its B-tree
-        pages only a quarter full.
+        The hash pages sort right after the data keys. If many ascending keys were inserted just before them, LMDB would
+        leave its B-tree pages only a quarter full.
         """
         for number in self._stored:
             records.delete(page_key(number))

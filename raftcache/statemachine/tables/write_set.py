@@ -48,7 +48,9 @@ class WriteSet:
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
         self._fence: tuple[bytes, bytes] | None = None
-        """The key and value of the fence record that `commit` stores, or None if the command has no fencing token."""
+        """The `(key, value)` of the record in which `commit` saves the command's fencing token, or None without a
+        token.
+        """
 
     @property
     def revision_after(self) -> Revision:
@@ -150,10 +152,11 @@ class WriteSet:
         """Buffers a write that makes `key` hold the collection with the encoded `root`. The command must not read the
         key afterwards.
 
-        `spliced` has a pair (page number, encoded splices) for each changed page. `freed` has the ascending numbers of
-        the pages that are no longer used.
+        `spliced` pairs the number of each changed page with its encoded splices, which replace byte ranges of the page.
+        `freed` has the ascending numbers of the pages that are no longer used.
 
-        Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit.
+        Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit
+        their page.
         """
         self.put(key, root, lifetime)
         self.collections = self.collections or set()
@@ -179,7 +182,10 @@ class WriteSet:
         self._lifetimes[key] = lifetime
 
     def _count_value_bytes(self, value: bytes) -> None:
-        """Adds `value` to the bytes that the command has touched. Raises: `BatchTooLarge` beyond the ceiling."""
+        """Adds the size of `value` to the bytes that the command has read and written.
+
+        Raises: `BatchTooLarge` if the total exceeds `COMMAND_VALUE_BYTES_CEILING`.
+        """
         self._value_bytes += len(value)
         if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
             raise BatchTooLarge(

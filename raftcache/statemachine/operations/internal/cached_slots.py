@@ -14,8 +14,9 @@ from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES
 
 @dataclass(slots=True)
 class SetCachedSlots(SystemOperation):
-    """Replaces the shard's record of the slots in which clients may have copies. The next leader delays writes to those
-    slots for `delegation_ms`. It takes no revision. Result: an `InternalResult`.
+    """Records the slots in which clients may have copies, in place of the previous set. After a change of leader,
+    writes to those slots wait for `delegation_ms`, until the old leader's delegations have expired. It takes no
+    revision. Result: an `InternalResult`.
     """
 
     bitmap: bytes

@@ -17,9 +17,10 @@ from raftcache.statemachine.tables.keys import KeyTable
 @dataclass(slots=True)
 class Evict(MaintenanceOperation):
     """Evicts `keys` in order, at one revision, until the namespace fits into the shard's share of its quota.
+    `KeyTable.evict` says which keys are skipped.
 
-    `KeyTable.evict` says which keys are skipped. An empty list means that the leader found nothing to evict. Until the
-    next `Evict`, the namespace then cannot grow while it exceeds its share.
+    If `keys` is empty, the leader has found nothing to evict. Until the next `Evict`, the namespace then cannot grow
+    while it exceeds its share.
     """
 
     term: Term

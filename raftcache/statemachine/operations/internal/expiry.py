@@ -19,7 +19,9 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class Expire(MaintenanceOperation):
-    """Removes those of `keys` that have expired, at one revision. Each expired lease takes a revision of its own."""
+    """Removes those of `keys` that have expired, all in one revision. In the namespace `LEASES` the keys stand for
+    leases, and each lease ends in a revision of its own.
+    """
 
     term: Term
     keys: list[bytes]

@@ -12,8 +12,8 @@ from raftcache.statemachine.tables.pages import PageDeleter
 
 @dataclass(slots=True)
 class CollectGarbage(MaintenanceOperation):
-    """Deletes up to `pages_max` unused pages of collections. Each of `keys` names a record that lists unused pages, and
-    that record is deleted once all its pages are. The command changes no key of a client, and takes no revision.
+    """Deletes up to `pages_max` unused pages of collections. Each of `keys` names a record that lists unused pages. The
+    record itself is deleted after its last page. The command changes no key of a client, and takes no revision.
     """
 
     term: Term

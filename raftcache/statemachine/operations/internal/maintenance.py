@@ -23,7 +23,7 @@ class MaintenanceOperation(Operation):
     The keys may change before the command is applied, so every replica checks each key again. A command without keys
     only advances the shard time.
 
-    Result: an `InternalResult`, which fails in an entry of another term.
+    Result: an `InternalResult`. It reports failure if the log entry's term differs from `term`.
     """
 
     __slots__ = ()

@@ -27,8 +27,8 @@ class SetNamespaces(SystemOperation):
     allocation: QuotaAllocation
 
     def execute(self, namespaces: NamespaceTable) -> bool:
-        """Adopts the allocation if it directly succeeds the shard's current one, and returns whether it did. An older
-        allocation would bring dropped namespaces back.
+        """Adopts `allocation` only if it is the next version after the shard's current one, and returns whether it did.
+        An older version would bring dropped namespaces back.
         """
         new, old = self.allocation, namespaces.allocation
         if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:

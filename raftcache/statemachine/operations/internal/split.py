@@ -73,8 +73,9 @@ class SplitOperation(Operation):
 class ImportRecords(SplitOperation):
     """A command that copies stored records of the parent into one of its children.
 
-    Result: an `InternalResult`, which fails if the child does not match `checksum` afterwards. A `Failure` says that
-    the command is out of sequence, or that the child has taken records from the leader of another term.
+    Result: an `InternalResult`, whose `succeeded` is false if the child does not match `checksum` afterwards. The
+    result is a `Failure` instead if the command is out of sequence, or if the child already has records that the parent
+    sent in another term.
     """
 
     term: Term
@@ -144,7 +145,7 @@ class CloseShard(SplitOperation):
     at: Slot
     """The first slot of the second child."""
     after: Index
-    """The log index as of which the children were found to hold exactly the shard's records."""
+    """The parent's log index at which the children were verified to hold exactly its records."""
 
     def execute(
         self, ownership: SlotOwnership, table: KeyTable, index: Index, position: int
@@ -239,8 +240,8 @@ class OpenShard(SplitOperation):
     def _part_of_share(self, share: int, *, held: int, parent_held: int) -> int:
         """Returns the child's part of the parent's quota `share`, in bytes or in keys.
 
-        The child gets its usage `held`, plus unused quota in proportion to its slots. If the parent was over its quota,
-        `share` is divided in proportion to usage.
+        `held` is the child's usage, and `parent_held` the parent's. The child gets `held`, plus unused quota in
+        proportion to its slots. If the parent was over its quota, `share` is divided in proportion to usage.
         """
         if share == UNLIMITED:
             return share

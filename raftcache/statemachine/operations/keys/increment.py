@@ -21,7 +21,7 @@ INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
 class Increment(TimedWrite):
     """An operation that adds `delta` to the signed 64-bit decimal number at `key`. Overflow is refused.
 
-    An absent key starts from `initial`, and only then does the TTL apply.
+    An absent key starts from `initial`. The TTL is set only if the key was absent.
 
     Result: an `IncrementResult`, or an `OutOfBoundsResult` if the sum would pass `minimum` or `maximum` in the
     direction of `delta`.
@@ -49,8 +49,8 @@ class Increment(TimedWrite):
         return slot
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the maximum length of a number if the increment has a minimum or maximum, and otherwise 0. An
-        out-of-bounds result may carry the current number.
+        """Returns the most bytes of values in the reply. An increment with a minimum or maximum may return the key's
+        current number when it is out of bounds. For any other increment this is 0.
         """
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 

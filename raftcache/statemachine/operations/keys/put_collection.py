@@ -14,7 +14,9 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _FREED_PAGE_BYTES: Final = 8
-"""The bytes that each freed page number adds to the size of a request. A number above 32 bits really takes 9."""
+"""The bytes that the number of each freed page counts for in a request's size. This is enough for numbers of up to 32
+bits; a larger one is encoded in 9 bytes.
+"""
 _SPLICED_PAGE_BYTES: Final = 15
 """The most bytes that a changed page takes in an encoded request, beyond its byte edits."""
 
@@ -24,8 +26,8 @@ class PutCollection(KeyOperation):
     """An operation that stores a new version of a collection under `key`: its root, and *splices* (byte edits) for the
     pages that have changed.
 
-    The splices fit only the version that was read. So the operation is valid only inside an `OptimisticCommit` that
-    requires the key of that version to be unchanged. Result: a `WriteResult`.
+    The splices apply only to the version that they were computed from. So the operation must be inside an
+    `OptimisticCommit`, which must check that the key that was read is unchanged. Result: a `WriteResult`.
     """
 
     key: bytes

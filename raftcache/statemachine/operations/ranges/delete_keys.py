@@ -86,5 +86,5 @@ class DeleteKeys(Operation):
         return REQUEST_OVERHEAD_BYTES + len(self.packed_keys)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns an upper bound for the number of keys, each of which takes one byte in the result."""
+        """Returns an upper bound for the size of the result, which has one byte for each key."""
         return len(self.packed_keys) // _LENGTH_BYTES
