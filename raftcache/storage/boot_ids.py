@@ -32,7 +32,8 @@ from raftcache.storage.fs.small_files import SmallFiles
 BOOT_IDS = "boots.json"
 BOOT_IDS_VERSION = 1
 BOOT_IDS_MAX = 50_000
-"""The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""
+"""The maximum number of boot ids in the history, about 2 MB. A node that crashes every second reaches it in half a day.
+"""
 
 DISOWNED_MAX = 1_000
 """The most boot ids that are remembered as belonging to copies of this data directory. A copy that stays in use may add
@@ -86,10 +87,11 @@ class BootHistory:
         self._ended: dict[int, tuple[int, int]] = {}
         """The final WAL position and number of hard-state saves of each earlier run, by boot id and oldest first."""
         self._last = 0
-        """The boot id of the most recent run, whose end only the next WAL recovery can determine."""
+        """The boot id of the most recent run. Its final disk position is unknown until the next start recovers the WAL.
+        """
         self.disowned: dict[int, None] = {}
-        """The boot ids of copies of this directory, oldest first. If a peer reports one of them, this directory does
-        not count as stale.
+        """The boot ids with which copies of this directory have run, oldest first. An unknown boot id in a peer's
+        report normally proves this directory stale; these do not.
         """
         intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}", BootHistoryFile)
         saved = _newest(intact)
@@ -141,7 +143,7 @@ class BootHistory:
         self._save()
 
     def mark_stale(self, reason: str) -> None:
-        """Durably marks the directory as a stale copy, under whose identity no node may start. Raises: `OSError`."""
+        """Durably marks the directory as a stale copy, so that the node may never start on it. Raises: `OSError`."""
         self._save(stale_reason=reason)
 
     def _save(self, stale_reason: str = "") -> None:

@@ -135,7 +135,8 @@ class DataDirectory:
         self.quarantine_reason = ""
         """Why this start moved the directory's old files to quarantine, or empty if it did not."""
         self.damaged: list[str] = []
-        """The paths of the small files that this start found damaged and could do without."""
+        """The paths of the metadata files that were found damaged at startup, but did not keep the node from starting.
+        """
         self._disk = disk
         self._lock = lock
 
@@ -259,8 +260,8 @@ class DataDirectory:
         return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """Returns each other node's disk progress from the address book. A node that reports less runs on a stale copy
-        of its data directory.
+        """Returns each other node's last known boot id, WAL position and number of hard-state saves, from the address
+        book. A node that now reports an earlier position runs on a stale copy of its data directory.
         """
         return self._address_book().progress
 
@@ -269,7 +270,7 @@ class DataDirectory:
         return PeerProgressFile(self._disk, self.path)
 
     def _address_book(self) -> AddressBookFile:
-        """Reads the saved addresses and disk positions of the other nodes. A missing or damaged file counts as empty."""
+        """Reads the address book from disk. A missing or damaged file counts as empty."""
         path = f"{self.path}/{ADDRESSES}"
         try:
             return read_address_book(self._disk, path)

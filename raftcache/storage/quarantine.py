@@ -27,9 +27,8 @@ _OWN = (
     "log",
     "replicas",
 )
-"""The files that belong to the node's identity, and move to quarantine with their mirrors and temporary files.
-
-All others stay.
+"""The files and folders that move to quarantine, because they are tied to the node's identity. Their mirror copies and
+temporary files move too. All others stay.
 """
 
 

@@ -119,7 +119,8 @@ class BackupArchive:
     ) -> None:
         """Stores the `blocks` of one shard as part files, and updates the manifest after each part.
 
-        `begun` is the shard's entry from an interrupted save, which `blocks` continue. Errors of `blocks` pass through.
+        To resume an interrupted save, pass the shard's manifest entry as `begun`, and only the remaining `blocks`. An
+        exception from iterating over `blocks` propagates unchanged.
         """
         saved = begun
         for group in _group_into_parts(blocks):
@@ -149,13 +150,13 @@ class BackupArchive:
     def finish(
         self, manifest: BackupManifest, auth: AuthTable, verify: Callable[[BackupManifest], None] | None = None
     ) -> None:
-        """Stores the users, roles and tokens `auth`, removes the files of abandoned attempts, and marks the backup as
-        complete. An unfinished shard counts as abandoned: it was split, and the new shards were saved instead.
+        """Marks the backup as complete, after storing `auth` (the users, roles and tokens) and removing the files of
+        abandoned attempts. An unfinished shard is removed too: it was split, and its children were saved instead.
 
         `verify` is called with the final manifest before that is stored. If it raises, the backup stays unfinished.
 
-        Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the wrong
-        size.
+        Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the
+        wrong size.
         """
         self._require_unchanged(manifest)
         finished = replace(manifest, shards={number: each for number, each in manifest.shards.items() if each.complete})
@@ -309,7 +310,7 @@ def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBloc
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """Writes a local file atomically and durably, as object stores do and fsspec does not."""
+    """Writes a local file atomically and durably. fsspec guarantees neither for local files."""
     created = [directory for directory in path.parents if not directory.exists()]
     for directory in reversed(created):
         directory.mkdir(mode=0o700, exist_ok=True)

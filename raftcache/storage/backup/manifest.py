@@ -24,7 +24,7 @@ RECOVERED = 0
 
 @dataclass(slots=True, frozen=True)
 class BackupPart:
-    """The manifest's entry for one part file, which holds whole blocks of a shard's stream."""
+    """The manifest's entry for one part file. A shard's saved data is cut into such files at block boundaries."""
 
     file: str
     sha256: str
@@ -139,10 +139,9 @@ class BackupManifest:
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
     def copied_before_rename(self) -> dict[int, list[str]]:
-        """Returns `{shard: names}`, with the new names of the namespaces that were renamed after the shard was copied.
+        """Returns the shards that were copied before a namespace was renamed, each with those namespaces' new names.
 
-        A conversion or restore fills a namespace before it renames it, so the shard's copy may lack that namespace's
-        keys.
+        Such a copy may lack keys, because a conversion or restore first fills a namespace and then renames it.
         """
         listed = self.namespaces
         found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}

@@ -27,7 +27,9 @@ reuse of the database's old pages.
 """
 FREE_BYTES = 4 << 20
 FREE_PAUSE_SECONDS = 0.02
-"""The pause after each `FREE_BYTES` of a copy are freed. A disk that is filling up still gets 200 MiB/s back."""
+"""The pause between the steps of deleting a backup copy, each of which frees `FREE_BYTES`. It is short enough to free
+200 MiB/s on a disk that is filling up.
+"""
 
 
 class BackupCopy:

@@ -27,8 +27,9 @@ class TaskCancelled(Exception):
 
 
 class BackgroundTask:
-    """The handle by which the event loop cancels background work, and by which the work notices that. The work returns
-    a *continuation*: a callback that then runs on the event loop.
+    """A handle for cancelling background work: the event loop calls `cancel`, and the work polls `check`.
+
+    The work returns a *continuation*: a callback that then runs on the event loop.
     """
 
     def __init__(self) -> None:
@@ -56,8 +57,8 @@ class BackgroundTask:
     # --- Called by the event loop and the runner ----------------------------------------------------------------------
 
     def cancel(self) -> bool:
-        """Cancels the task, and blocks until its work has stopped, which may take one write, sync or removal. Returns
-        False if its continuation has already run.
+        """Cancels the task, and blocks until its work has stopped, which may take as long as one disk operation.
+        Returns False if it is too late, because the continuation has already run.
         """
         self._cancelled.set()
         self._ended.wait()

@@ -55,7 +55,7 @@ class TreeRoot:
 
     @staticmethod
     def of(root: bytes) -> "TreeRoot":
-        """Returns the root of the records of the commit with the meta page `root`. Raises: `Corruption`."""
+        """Returns the `TreeRoot` of a commit, given the bytes of its meta page in `root`. Raises: `Corruption`."""
         meta = MetaPage(root)
         return TreeRoot(meta.records.root_page, meta.records.depth, meta)
 
@@ -146,9 +146,8 @@ class DamagedFile:
         return None
 
     def _walk(self, number: int, level: int, first: bytes, end: bytes | None) -> Iterator[Record | None]:
-        """Yields the intact records with keys in `[first, end)` below the page `number`, and None in place of others.
-
-        A `level` of 1 means that the page should be a leaf.
+        """Yields the intact records with keys in `[first, end)` from the subtree at page `number`. It yields None
+        wherever records may be lost. `level` is the subtree's expected height: 1 for a leaf.
         """
         if number >= self._page_count or self._reached[number]:
             yield None
@@ -167,9 +166,8 @@ class DamagedFile:
             yield None
 
     def _children(self, number: int, page: bytes) -> list[tuple[bytes, int]]:
-        """Returns the first key and the page number of each child of the branch `page`, which was read at `number`.
-
-        The list is empty if it is no branch page. Nothing in it is checked.
+        """Returns `(first key, page number)` for each child of a branch page, without validating them. `page` is the
+        content of page `number`. The list is empty if that is not a branch page.
         """
         children: list[tuple[bytes, int]] = []
         for offset in _offsets(number, page, BRANCH):
@@ -189,7 +187,7 @@ class DamagedFile:
         return records if _is_complete(page, offsets) else [*records, None]
 
     def _record(self, page: bytes, offset: int) -> Record | None:
-        """Returns the record in the node at `offset` of the leaf `page`, or None unless an intact one is there."""
+        """Returns the record at `offset` of the leaf `page`, or None if there is no intact record."""
         if offset + NODE_BYTES > len(page):
             return None
         size, flags, key_bytes = NODE.unpack_from(page, offset)
@@ -214,7 +212,7 @@ class DamagedFile:
         return self._read(number * self._page_bytes, self._page_bytes).ljust(self._page_bytes, b"\0")
 
     def _read(self, position: int, size: int) -> bytes:
-        """Returns up to `size` bytes from `position` on, or none if the disk cannot read them."""
+        """Returns up to `size` bytes from `position` on, or b"" if the disk cannot read them."""
         if position < self._size:
             with suppress(OSError):
                 return os.pread(self._descriptor, size, position)
@@ -222,7 +220,7 @@ class DamagedFile:
 
 
 def _offsets(number: int, page: bytes, kind: int) -> tuple[int, ...]:
-    """Returns the offsets of the B+tree nodes in `page`, or nothing if its header has another `number` or `kind`."""
+    """Returns the offsets of the entries in `page`, or () if its header does not match `number` and `kind`."""
     found, _, flags, lower, upper = PAGE_HEADER.unpack_from(page)
     if (found, flags) != (number, kind) or not HEADER_BYTES <= lower <= upper <= len(page):
         return ()

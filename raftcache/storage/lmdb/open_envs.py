@@ -32,8 +32,8 @@ class OpenEnvironments:
     """
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
-        """`open_max` limits the open environments. It is exceeded only for those that are being copied or wait for a
-        checkpoint. `on_many` is called once, as soon as more than `KEPT_OPEN` are open.
+        """`open_max` limits the number of open environments. Those that are being copied or wait for a checkpoint stay
+        open even beyond the limit. `on_many` is called once, as soon as more than `KEPT_OPEN` are open.
         """
         self._on_many = on_many
         self._open_max = open_max

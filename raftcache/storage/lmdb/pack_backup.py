@@ -12,7 +12,8 @@ from raftcache.storage.lmdb.pages import CommitReader
 
 
 def main(offset: int) -> None:
-    """Sends the parent the backup stream of the LMDB file on standard input, without its first `offset` bytes.
+    """Packs the LMDB file on standard input into a backup stream, and sends that to the parent process from byte
+    `offset` on.
 
     It blocks while the pipe is full, so the reader sets the pace.
     """

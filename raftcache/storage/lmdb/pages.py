@@ -47,7 +47,7 @@ LEAF: Final = 2
 OVERFLOW: Final = 4
 _META_FLAG: Final = 8
 LARGE_VALUE: Final = 1
-"""The flag of a leaf's node that holds the number of an overflow page instead of its value."""
+"""Marks a leaf node whose value is on overflow pages. The node holds only the first page's number."""
 _INTEGER_KEYS: Final = 8
 _NO_SUBDIRECTORY: Final = 0x4000
 DEPTH_MAX: Final = 32
@@ -154,10 +154,10 @@ class _PageTally:
 
 
 class CommitReader:
-    """Read-only `Records` on one commit of an LMDB file, whose pages nobody may overwrite meanwhile.
+    """Reads the `Records` of one commit directly from an LMDB file. Nobody may overwrite that commit's pages meanwhile.
 
-    Every method raises `Corruption` if a page that it needs is damaged or unreadable. A key that a scan yields is also
-    found by LMDB's own lookups.
+    Every method raises `Corruption` if a page that it needs is damaged or unreadable. If a scan yields a key, LMDB's
+    own lookups are guaranteed to find it too.
     """
 
     def __init__(self, path: str, root: bytes | None) -> None:
@@ -213,9 +213,8 @@ class CommitReader:
                 raise Corruption(f"page {lost} is neither used nor on the free list")
 
     def pages_freed_after(self, commit: int) -> int:
-        """Returns how many pages the commits after the one with the id `commit` have put on the free list.
-
-        That commit must be retained, or LMDB may have reused those pages.
+        """Returns the number of pages freed since the commit whose id is `commit`. That commit must be retained, or
+        LMDB may have reused those pages.
         """
         leaves = self._leaves(self.meta.free_list, (commit + 1).to_bytes(8, "big"), None, None)
         return sum([len(value) // 8 - 1 for records in leaves for _, value in records])
@@ -282,8 +281,8 @@ class CommitReader:
                 self._prefetch(sorted([child[0] for child in stack[waiting:]]))
 
     def _prefetch(self, numbers: list[int]) -> None:
-        """Asks the kernel to read ahead the pages with the ascending `numbers`, because the page cache is empty after a
-        power cut. Adjacent pages share one request.
+        """Asks the kernel to read ahead the pages `numbers`, which must be sorted. Adjacent pages share one request.
+        This speeds up a start after a power cut, when the page cache is empty.
         """
         first = 0
         for at in range(1, len(numbers) + 1):

@@ -50,7 +50,7 @@ The LMDB versions cannot read each other's files, and `pages.py` knows only this
 
 MAP_SIZE_FACTOR = 4
 """The size of LMDB's memory map, as a multiple of the file's size at opening. The environment is reopened when its map
-is half full. The other half lets the file grow while a slow copy keeps old pages from being reused.
+is half full. The other half is headroom: while a slow snapshot or backup retains old pages, the file grows.
 """
 
 MAP_BYTES_FLOOR = 256 << 20
@@ -76,8 +76,8 @@ class LmdbConfig:
     replicas reserve 32 TiB of the 128 TiB that x86-64 has.
     """
     address_space_divisor: int = 64
-    """`map_bytes_min` is lowered to the free address space divided by this, which leaves room for further environments.
-    Some ARM kernels give a process only 512 GiB, and `ulimit -v` may give it less.
+    """Caps `map_bytes_min` at 1/N of the free address space, to leave room for more LMDB environments. Some ARM kernels
+    give a process only 512 GiB, and `ulimit -v` may give it less.
     """
     waste_bytes_min: int = 256 << 20
     """A file is replaced by a compact copy when `free bytes >= 2 * live bytes + waste_bytes_min`. Less free space is
@@ -118,13 +118,15 @@ class LmdbRecords:
         self._used = True
         """Whether the environment was used since the last `suspend_if_idle`."""
         self.wants_to_close = False
-        """Whether the environment is idle, but cannot be suspended because its retained commit is not the latest."""
+        """Whether the owner should take a new checkpoint, so that this idle environment can be suspended. It must stay
+        open while its retained commit is older than the latest.
+        """
         self._retained_commits: list[LmdbRetainedCommit] = []
         self._suspended: _Suspended | None = None
         self._map_bytes = 0
         self._open()
         self._counted_commit = self._last_commit()
-        """The id of the last commit whose freed pages `_replaced_bytes` includes."""
+        """The id of the commit up to which freed pages have been added to `_replaced_bytes`."""
         self._replaced_bytes = 0
 
     def _open(self) -> None:
@@ -310,8 +312,8 @@ class LmdbRecords:
     def replaced_bytes(self) -> int:
         """Returns the total bytes of the pages that commits have replaced or deleted since the environment was opened.
 
-        It reads the new records of LMDB's free list, so it is exact only if a commit has been retained since the last
-        call. Raises: `StateLost`.
+        It counts them in LMDB's free list, from which reused pages disappear. So it is exact only if a retained commit
+        has prevented reuse since the last call. Raises: `StateLost`.
         """
         if self._suspended is None and self._last_commit() != self._counted_commit:
             try:
@@ -374,7 +376,7 @@ class LmdbRecords:
 
 
 class LmdbRetainedCommit:
-    """An LMDB read transaction that keeps the pages of one commit from being reused, and from which they can be copied.
+    """An LMDB read transaction that keeps the pages of one commit from being reused, and can copy that commit.
 
     Only the event loop retains and releases it, and one other thread at a time may call `stream_to`.
     """
@@ -396,7 +398,10 @@ class LmdbRetainedCommit:
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
     def retain(self) -> None:
-        """Retains the commit, and keeps the environment open, until one more call of `release`. Raises: `StateLost`."""
+        """Adds a holder: the commit stays retained, and the LMDB environment open, until the matching `release`.
+
+        Raises: `StateLost`.
+        """
         self._owner._use()
         self.holders += 1
 

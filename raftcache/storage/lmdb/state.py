@@ -91,8 +91,8 @@ class LmdbEngine:
         return records.used_bytes() - records.live_bytes()
 
     def is_fragmented(self) -> bool:
-        """Returns whether the file's unused bytes are at least twice its live bytes plus `waste_bytes_min`. Checkpoints
-        alone retain far less than that.
+        """Returns whether the file wastes too much space: unused bytes >= 2 * live bytes + `waste_bytes_min`. The pages
+        that checkpoints retain are far too few to cause that.
         """
         return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
@@ -139,7 +139,7 @@ class SubprocessVerifier:
 
 
 def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> None:
-    """Runs `verify_checkpoint` on the commit `root` of the file at `path`, and waits for its verdict.
+    """Verifies the commit `root` of the LMDB file at `path` in a child process, and waits for the verdict.
 
     Raises: `Corruption` if the commit is damaged; `OSError` if the child gives no verdict; `TaskCancelled`.
     """

@@ -18,7 +18,7 @@ DAMAGED = b"damaged: "
 REQUEST_BYTES = 128 << 10
 """The size of one readahead request. With its default settings, Linux may cut a larger request short."""
 IN_FLIGHT_BYTES = 2 << 20
-"""The most bytes that are requested from the disk at once, so that a sync of the log does not queue behind more."""
+"""The most bytes that are requested from the disk at once. It bounds how long a log sync waits for these reads."""
 
 
 def verdict_on(path: str, root: bytes) -> bytes:

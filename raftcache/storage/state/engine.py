@@ -50,7 +50,7 @@ class RetainedCommit(Protocol):
 
 
 class StateVerifier(Protocol):
-    """Checks a commit in a database file, in such a way that no damage can harm the node. It never writes."""
+    """Checks a commit in a database file, and never writes to it. Even a badly damaged file cannot crash the node."""
 
     def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
         """Checks every page, record, count and hash of the commit `root` in the file at `path`, and describes it.
@@ -120,8 +120,9 @@ class StateEngine(Protocol):
         ...
 
     def wants_to_close(self) -> bool:
-        """Returns whether a checkpoint keeps the engine from closing the idle database to save file descriptors. That
-        happens if the checkpoint is older than the last commit, because closing would release it.
+        """Returns whether the caller should take a new checkpoint, so that the engine can close the idle database to
+        save file descriptors. The database must stay open while the checkpoint is older than the last commit, because
+        closing it would let the checkpoint's pages be reused.
         """
         ...
 

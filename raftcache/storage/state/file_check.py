@@ -50,6 +50,8 @@ class FileCheck:
 
 
 def _differs(file: DiskFile, size: int, offset: int) -> bool:
-    """Returns whether these bytes differ between the disk and the page cache, and nobody wrote them meanwhile."""
+    """Returns whether the `size` bytes at `offset` differ between the disk and the page cache. It returns False if they
+    were overwritten during the comparison.
+    """
     cached = file.pread(size, offset)
     return cached != file.pread_uncached(size, offset) and cached == file.pread(size, offset)

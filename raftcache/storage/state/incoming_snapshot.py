@@ -29,8 +29,8 @@ OnSnapshot = Callable[[SnapshotFile | RaftCacheError], None]
 the event loop. After a `SyncFailed` the process must exit.
 """
 CompleteSnapshot = Callable[[Callable[[BackgroundTask], Checkpoint], OnSnapshot], None]
-"""A function `complete(check, on_done)` that runs `check`, the last checks of a snapshot, in the background. It then
-passes the finished file to `on_done`. After a failure it deletes the file and passes the error.
+"""The function `complete(check, on_done)` that finishes a received snapshot. It runs `check` in the background to
+validate the file, and passes the file to `on_done`. After a failure it deletes the file and passes the error.
 """
 
 
@@ -64,7 +64,8 @@ class IncomingSnapshotFile:
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """The failed syncs, which are remembered because the next sync would succeed without the data."""
+        """The errors of failed syncs. They are kept because a later fsync would report success although data was lost.
+        """
 
     def add(self, chunk: bytes) -> None:
         """Writes the next chunk of the snapshot.
@@ -81,16 +82,19 @@ class IncomingSnapshotFile:
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether the sender should wait for a sync. If so, `resume` is called when it may go on."""
+        """Returns whether so many received bytes await a disk sync that the sender should pause. If so, `resume` is
+        called when it may go on.
+        """
         if self._draft.unsynced < UNSYNCED_BYTES_MAX:
             return False
         self._resume = resume
         return True
 
     def finish(self, on_done: OnSnapshot) -> None:
-        """Syncs the completely received snapshot and reads it back, in the background, and passes it to `on_done`.
+        """Syncs and checks the fully received snapshot in the background, and passes it to `on_done`.
 
-        Comparing its digest is enough, because the sender has verified every record of these same bytes.
+        The check reads the file back and compares its digest. That is enough, because the sender has verified every
+        record of these same bytes.
         """
         try:
             self._check_open()

@@ -119,7 +119,9 @@ class ManifestWriter:
         self.sequence = 0
         """The sequence number of the last manifest that was read, or created by `next_manifest`."""
         self.sync_failure: SyncFailed | None = None
-        """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
+        """The error of the first failed sync, which all later calls raise again. A retried sync could report success
+        although the data is lost.
+        """
         self._disk = disk
         self._directory = directory
         self._lock = threading.Lock()
@@ -208,7 +210,8 @@ def erase_manifest(disk: Disk, directory: str) -> None:
 def repair_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> list[str]:
     """Durably rewrites each copy of the manifest in `directory` that differs from `manifest`, and returns their paths.
 
-    On a full disk such a copy is deleted instead, so that it can never name a checkpoint that is overwritten later.
+    If the disk is full and the other copy is right, the wrong copy is deleted instead. It might name an old checkpoint,
+    whose pages will be reused.
 
     Raises: `OSError`, `SyncFailed`.
     """

@@ -58,7 +58,7 @@ class StateCopies:
         self._config = config
         self._copying = False
         self._drafts = 0
-        """The number of snapshot files that were begun, which makes their names unique."""
+        """Counts the snapshot files created so far, to give each a unique name."""
         self._incoming: IncomingSnapshotFile | None = None
         """The most recent incoming snapshot, whether it is finished or not."""
         self._received: list[SnapshotFile] = []
@@ -67,7 +67,9 @@ class StateCopies:
     def begin_snapshot(
         self, checkpoint: Checkpoint, retained: RetainedCommit, on_done: OnSnapshot, *, uses_reserve: bool
     ) -> None:
-        """Copies and verifies the commit `retained`, which `checkpoint` describes. See `StateStore.begin_snapshot`."""
+        """Starts to make a snapshot, by copying and verifying the checkpoint's commit `retained`. With `uses_reserve`
+        it may use most of the disk's reserved space. See `StateStore.begin_snapshot`.
+        """
         reserve = self._config.free_bytes_min // (4 if uses_reserve else 1)
         try:
             if self._copying:

@@ -230,7 +230,7 @@ class StateStore:
         return records
 
     def close(self) -> None:
-        """Cancels all background work and closes the database, which goes back to its checkpoint. It never raises."""
+        """Cancels all background work and closes the database. Changes since the checkpoint are lost. It never raises."""
         self.state_copies.abandon_incoming()
         self._tasks.cancel_all()
         self._live.close()
@@ -396,7 +396,7 @@ class StateStore:
     def _on_checkpoint_durable(
         self, manifest: CheckpointManifest, retained: RetainedCommit, replaced_bytes: int
     ) -> None:
-        """Makes the commit `retained`, whose `manifest` is durable, the checkpoint, and releases the previous one."""
+        """Adopts `retained` as the new checkpoint, now that its `manifest` is durable, and releases the old one."""
         previous, self._retained, self._manifest = self._retained, retained, manifest
         self._replaced_at_checkpoint = replaced_bytes
         if previous is not None:
@@ -441,7 +441,7 @@ class StateStore:
         self._tasks.run_reader("verification", retained, partial(self._verify, self.data_path, state), on_done)
 
     def file_check(self) -> FileCheck:
-        """Returns a new pass that compares the database's file on the disk with its pages in the page cache."""
+        """Returns a new `FileCheck`, which compares the database's file on the disk with its pages in the page cache."""
         return FileCheck(self._disk, self.data_path)
 
     def begin_manifest_repair(self, on_done: OnDone) -> None:
@@ -464,7 +464,7 @@ class StateStore:
         state.check_same_state(self._verifier.verify(path, state.root, task))
 
     def _on_verified(self, damage: Corruption | None) -> None:
-        """Records for the next `open` that the closed database is intact, or records and reports its `damage`."""
+        """Records the result of verifying the closed database, for the next `open`. Any `damage` is also reported."""
         self._verified = damage is None
         if damage is not None:
             self._damage = damage.message

@@ -28,16 +28,18 @@ _Result = TypeVar("_Result")
 
 
 class StateTasks(BackgroundTasks):
-    """Background tasks that report every outcome to a callback, with disk errors translated."""
+    """Background tasks that pass their result or error to a callback. An `OSError` becomes a `RaftCacheError`."""
 
     def __init__(self, directory: str, disk: Disk, background: BackgroundRunner, post: Post) -> None:
         super().__init__(background, post)
         self.readers = 0
-        """The number of running tasks that each retain a commit."""
+        """The number of running `run_reader` tasks. Each keeps the pages of one database commit from being reused."""
         self._directory = directory
         self._disk = disk
         self._removal_lock = threading.Lock()
-        """The lock that lets one thread at a time delete files, because one directory may contain another."""
+        """Serializes the deletion of directories. Two threads could otherwise race to delete a directory and its
+        parent.
+        """
 
     def run(
         self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]

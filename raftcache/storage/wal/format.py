@@ -271,7 +271,7 @@ class EntriesRecord:
     previous_term: Term
     """The term of the log entry just before this record's first entry."""
     remnant: bool = False
-    """Whether these moved entries are *remnants*: intact entries that disk damage has cut off from the log."""
+    """Whether this `moved` record holds *remnants*: intact entries that disk damage has cut off from the log."""
 
 
 @dataclass(slots=True)

@@ -38,7 +38,9 @@ class WalInspection:
         self._scanned = scanned
 
     def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[LogEntry]:
-        """Yields the replica's intact entries after the one with this `index` and `term`, even behind damage."""
+        """Yields the replica's intact entries after the one with `index` and `term`, including those in remnants: runs
+        of entries that damage has cut off from the log.
+        """
         return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
 
     def batches(self) -> Iterator[tuple[str, WalBatchHeader, list[WalRecord]]]:
@@ -53,7 +55,8 @@ class WalInspection:
 
 
 def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[LogEntry]:
-    """Yields the most up-to-date chain of intact entries that follows the entry with this `index` and `term`.
+    """Yields the consecutive intact entries after the one with `index` and `term`, taken from `pieces`. Where pieces
+    conflict, the most up-to-date one wins.
 
     `pieces` are logs and remnants (runs of entries that disk damage has cut off from a log), and may come from
     different replicas of one Raft group.

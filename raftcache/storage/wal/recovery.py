@@ -91,7 +91,7 @@ class ScannedSegment:
     segment: Segment
     header_valid: bool
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
-    """The header and records of every batch with a valid checksum, by offset, even behind an invalid one."""
+    """The header and records of every batch with a valid checksum, by offset, even if it follows an invalid one."""
     damaged: set[int]
     """The offsets of the damaged batches that directly follow a valid batch. A damaged batch was written completely,
     but is invalid now.
@@ -101,7 +101,7 @@ class ScannedSegment:
     whole: bool
     """Whether the file still has at least its initial size, and all of it is readable."""
     misnamed_entries: list[EntriesRecord]
-    """The entries of another segment, if this file is that segment under a wrong name."""
+    """The file's entries if it is misnamed: its contents belong to a different segment number than its name says."""
 
     @property
     def opening(self) -> tuple[OpeningRecord, WalBatchHeader] | None:
@@ -129,9 +129,11 @@ class RecoveredWal:
     last_crc: int = 0
     sequence: int = 0
     number_max: int = 0
-    """The highest number of any segment, including dead ones."""
+    """The highest number of any segment file, including files that are no longer part of the log."""
     salvaged: bool = False
-    """Whether damage prevented a plain replay. Only then are `damage`, `floors` and `remnants` filled."""
+    """Whether the WAL was too damaged for a normal replay, so that recovery kept what it could. Only then are `damage`,
+    `floors` and `remnants` filled.
+    """
     damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
     """The numbers of the segments that may hold entries which could not be read."""
@@ -213,7 +215,7 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> ScannedSegmen
 
 
 def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatchHeader, list[WalRecord]]]:
-    """Returns every valid batch in a segment's `content` by offset, including those behind an invalid one."""
+    """Returns every valid batch in a segment's `content` by offset, including those that follow an invalid one."""
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]] = {}
     offset = SEGMENT_HEADER_BYTES
     while offset < len(content):
@@ -248,7 +250,8 @@ def proven_watermark(scanned: dict[int, ScannedSegment], watermark: WalPosition)
 def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> int:
     """Returns the number of the segment at which replay starts.
 
-    That is the oldest segment which the newest synced record still needs, or else the oldest file.
+    Opening and release records name the oldest segment that is still needed. The newest such record up to `watermark`,
+    the position known to be synced, decides. Without one, replay starts at the oldest file, but never past `watermark`.
     """
     proven = [
         record.first_segment
@@ -276,8 +279,8 @@ def _require_torn_tail(
     directory: str,
     recovered: RecoveredWal,
 ) -> None:
-    """Raises `Corruption` unless `stop`, where the replay has stopped, is the end of the WAL or a write that a crash
-    has interrupted. `watermark` is the highest position that is known to be synced.
+    """Checks why the replay stopped at `stop`. The end of the WAL and a write torn by a crash are harmless; anything
+    else raises `Corruption`. `watermark` is the highest position that is known to be synced.
     """
     if stop < watermark:
         if not scanned:
@@ -418,7 +421,9 @@ class _Replay:
         )
 
     def _open(self, opening: OpeningRecord) -> None:
-        """Handles a segment's opening record. The first one creates the logs, and each later one must match them."""
+        """Handles a segment's opening record, which lists all logs. For the first segment it creates those logs. For a
+        later one it checks that the list matches what has been replayed.
+        """
         recovered = self._recovered
         if len(recovered.segments) > 1:
             # Not where we began: the opening repeats what was just replayed, which is a check of both.
@@ -440,7 +445,9 @@ class _Replay:
         )
 
     def check_complete(self) -> None:
-        """Raises `Corruption` if a log has entries that the first opening record announced, but no segment holds."""
+        """Raises `Corruption` if entries are missing: the oldest segment's opening record lists them, but replay has
+        not found them in any segment.
+        """
         for log in self._recovered.logs.values():
             if log.oldest_segment() == UNKNOWN_SEGMENT:
                 raise Corruption(

@@ -83,7 +83,7 @@ class ReplicaLog:
         self.recorded_snapshot: SnapshotMeta | None = None
         """The last installed snapshot, after which the log restarted, or None."""
         self.committed = Index(0)
-        """The index of the last applied, and thus committed, entry. A slightly older value survives a restart."""
+        """The index of the last applied, and thus committed, entry. After a restart it may be slightly lower."""
         self.data_bytes = 0
         """The total payload bytes of the log's entries."""
         self.unreadable = Index(0)
@@ -127,11 +127,10 @@ class ReplicaLog:
         return self._newest_checkpoint
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:
-        """Records the verified, durable snapshot that can be sent to followers.
+        """Records the verified, durable snapshot that can be sent to followers. It writes nothing, and does not compact
+        the log.
 
-        It writes nothing, and does not compact the log.
-
-        The snapshot may be older than the previous one, if that was damaged and the leader sent an older one.
+        The snapshot's index may go down: the leader may replace a damaged snapshot with an older one.
         """
         self._newest_checkpoint = meta
 
@@ -277,7 +276,8 @@ class ReplicaLog:
         segment: int,
         offset: int,
     ) -> None:
-        """Indexes entries that lie consecutively at `offset` of the WAL `segment`, without caching them.
+        """Appends entries by their location only, without caching their data. They lie consecutively at `offset` of the
+        WAL `segment`.
 
         Existing entries from `first_index` on are truncated first (Raft §5.3).
         """
@@ -325,7 +325,9 @@ class ReplicaLog:
             self._runs.clear()
 
     def move(self, first_index: Index, *, lengths: Sequence[int], segment: int, offset: int) -> None:
-        """Points the entries from `first_index` on at their rewritten data, at `offset` of a newer `segment`."""
+        """Records that the entries from `first_index` on were copied to `offset` in a newer `segment`. `lengths` has
+        the size in bytes of each copied entry.
+        """
         count = len(lengths)
         position = first_index - self.start_index - 1
         assert position >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
@@ -379,10 +381,10 @@ class ReplicaLog:
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Initializes the log during recovery, from the `state` in the opening record of a WAL segment.
+        """Tells the log during recovery which entries to expect. `state` is from the opening record of a WAL segment.
 
-        The log's entries lie in older segments, and get placeholders. Later records must either drop these entries or
-        supply a copy.
+        These entries were written to older segments, so they get placeholders. Later WAL records must either drop them
+        or supply a copy.
         """
         self._reset(state.start_index, state.start_term, entries=state.last_index - state.start_index)
         self.recorded_snapshot = state.snapshot
@@ -421,7 +423,9 @@ class ReplicaLog:
     # --- Inside --------------------------------------------------------------------------------------------------------
 
     def _reset(self, index: Index, term: Term, *, entries: int) -> None:
-        """Restarts the log after `index` and `term`. `entries` is the number of placeholders for recovery to fill in."""
+        """Empties the log, so that it continues after the entry with `index` and `term`. It then adds `entries`
+        placeholder entries, for recovery to fill in.
+        """
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
@@ -549,7 +553,9 @@ class EntryCache:
         """
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:
-        """Counts `size` bytes that `log` has cached up to `last_index`, and enforces the limit."""
+        """Records that `log` has cached `size` more bytes, in entries up to `last_index`. Evicts entries if over the
+        limit.
+        """
         self.bytes_held += size
         self._queue.append((log, last_index))
         # Every append holds an entry, so a longer queue names appends of which nothing is held any more.

@@ -93,7 +93,9 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All intact entries of one replica, each linked to its predecessor. Truncated entries form branches."""
+    """All intact entries of one replica, each linked to its predecessor. They form a tree, because the WAL still holds
+    entries that Raft has truncated from the log and replaced.
+    """
 
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
@@ -139,8 +141,9 @@ class _EntryTree:
 class _Salvage:
     """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them.
 
-    A log with a gap also gets a *floor*, the term and index that it may have reached, and *remnants*, its other intact
-    entries. A *torn tail* is an unacknowledged write that a crash has interrupted.
+    If a log has a gap, its *floor* is the highest term and index that it may have reached before the damage. Its
+    *remnants* are the intact entries that could not be joined to it. A *torn tail* is an unacknowledged write that a
+    crash has interrupted.
     """
 
     def __init__(
@@ -263,15 +266,17 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Adopts the log ends that the hard-state files record. Call it when reading reaches the WAL position at which
-        they were saved. Later calls do nothing.
+        """Takes the end of each replica's log from the summary in the hard-state files. Call it on reaching the WAL
+        position at which that summary was saved. Later calls do nothing.
         """
         if self._summary_due:
             self._summary_due = False
             self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
-        """Adopts `ends` as the reliable last term and index of every replica's log."""
+        """Records where each replica's log is known to end. `ends` has the last term and index of every replica, so one
+        that is missing from it counts as removed.
+        """
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)
@@ -373,8 +378,8 @@ def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
 
 
 def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Returns whether the WAL provably had no batch after `end`. The proof is that the sector with `end` has data just
-    before that position, and that only zeros follow.
+    """Returns whether the WAL provably ends at `end`, rather than having lost later batches. Only zeros may follow
+    `end`. Its sector must also have data just before it, which shows that damage has not zeroed that sector.
     """
     number, offset = unpack_position(end)
     found = scanned.get(number)

@@ -77,7 +77,9 @@ class SegmentCheck:
 
     def _check_batches(self, file: DiskFile, bytes_max: int) -> None:
         """Verifies about `bytes_max` of batches, and stops at one that is invalid or does not link to its predecessor.
-        It sets `damage` only if that is the first batch of this call.
+
+        Only a failure of the call's first batch sets `damage`. A later batch may merely be cut off by the end of this
+        read, so the next call checks it again.
         """
         base = self._offset
         wanted = max(bytes_max, claimed_size(file.pread(BATCH_HEADER_BYTES, base)))

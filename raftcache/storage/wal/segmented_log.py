@@ -40,8 +40,8 @@ from raftcache.storage.wal.recovery import RecoveredWal
 from raftcache.storage.wal.segment import Segment, create_segment
 
 RESERVED_TAIL_BYTES = 4096
-"""The bytes kept free at the end of each segment for records that remove replicas or release segments, so a full disk
-can be freed.
+"""The bytes kept free at the end of each segment. Only records that remove replicas or release segments may use them,
+so that space can still be reclaimed on a full disk.
 """
 
 LARGE_SYNC_BYTES = 64 << 10
@@ -120,7 +120,7 @@ class SegmentedLog:
         """The open segments by number, oldest first. The replicas' logs look their segments up in this same dict."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
-        """The numbers of the suspects. They are never truncated, and only `delete_suspects` deletes them."""
+        """The numbers of the suspect segments. These are never truncated, and only `delete_suspects` deletes them."""
         self._kept: list[Segment] = []
         """The closed suspect segments that are no longer part of the log, but are still on disk."""
         self.current: Segment | None = None
@@ -129,8 +129,8 @@ class SegmentedLog:
         self.synced = recovered.end
         """The position up to which the log is on disk. Recovery syncs everything that it reads."""
         self.durable_watermark = NO_POSITION
-        """The highest value of `synced` that is itself recorded on disk, either in a synced batch or in the hard-state
-        files that the `Wal` writes.
+        """How far a recovery could prove the log to be synced. It is the highest value of `synced` that has been
+        recorded on disk, in a synced batch or in the hard-state files that the `Wal` writes.
         """
         self._disk = disk
         self._directory = directory
@@ -139,7 +139,8 @@ class SegmentedLog:
         self._fatal = fatal
         self._opening = opening
         self._creating = threading.Lock()
-        """The lock for creating a segment. The preallocating thread holds it, or a write that needs a segment now."""
+        """The lock for creating a segment. It is held by the preallocating thread, or by a write that finds no spare.
+        """
         self._number_max = recovered.number_max
         self._previous_end = recovered.end
         self._last_crc = recovered.last_crc
@@ -149,11 +150,11 @@ class SegmentedLog:
         self._sync_bytes_mean = 0
         """The running mean of the bytes that one sync makes durable, over about 16 syncs."""
         self._last_watermark = NO_POSITION
-        """The synced position that the last written batch records."""
+        """The value of `synced` when the last batch was written. That batch stores it as its watermark."""
 
     def begin(self, dead: Sequence[Segment]) -> None:
-        """Deletes the `dead` segments, and continues the log in a fresh one. A crash at any step leaves the same log to
-        the next recovery.
+        """Deletes the `dead` segments, and continues the log in a fresh one. It is crash-safe: after a crash at any
+        step, recovery finds the same log.
 
         Raises: `OSError`, `StorageFull`.
         """
@@ -199,7 +200,7 @@ class SegmentedLog:
         """Makes sure that batches of these padded `sizes` can be appended in this order, and allocates segments if
         necessary.
 
-        On a full disk, the last half segment is available only with `use_reserve`.
+        On a full disk, the batches must leave half a segment free, unless `use_reserve` is set.
 
         Raises: `StorageFull`; nothing was written then.
         """
@@ -338,7 +339,7 @@ class SegmentedLog:
         self.stats.bytes += len(framed)
 
     def _switch_segment(self) -> None:
-        """Continues the log in the spare, and writes its opening record."""
+        """Makes the next spare the current segment, and writes the record that every segment begins with."""
         segment = self.spares.pop(0)
         assert segment.number > self.end >> OFFSET_BITS, f"spare {segment.number} is older than the end {self.end}"
         builder = self._opening(self.end, segment.number)

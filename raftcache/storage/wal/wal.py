@@ -76,7 +76,8 @@ One flipped bit loses a whole batch, so with large batches two damaged nodes wou
 """
 
 ENDS_SPACING = 2
-"""A `LogEndsRecord` of N bytes is written after every `ENDS_SPACING` * N bytes of other records.
+"""Sets how often the WAL records where each log ends: a `LogEndsRecord` of N bytes follows every `ENDS_SPACING` * N
+bytes of other records.
 
 With five replicas, every second small batch gets one; under load, every batch does. Only damage after the last such
 record leaves the ends of the logs in doubt.
@@ -160,7 +161,9 @@ class Wal:
         self._floors = recovered.floors
         self._remnants = recovered.remnants
         self._damaged_through = recovered.number_max if recovered.salvaged else 0
-        """The number of the newest damaged segment, or 0. All segments up to it must be evacuated and deleted."""
+        """The number of the newest damaged segment, or 0. It and all older segments must be deleted, once their live
+        entries are moved out.
+        """
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
         """The last term and index of each log, already encoded, so that a `LogEndsRecord` only concatenates them."""
         self._bytes_since_ends = 0
@@ -232,7 +235,9 @@ class Wal:
         return wal
 
     def _begin(self, recovered: RecoveredWal) -> None:
-        """Starts a fresh segment, saves the hard state, deletes obsolete segments, and loads the commit hints."""
+        """Prepares the recovered WAL for writing. It starts a fresh segment, saves the hard state, deletes obsolete
+        segments, and loads each log's last known commit index.
+        """
         if recovered.salvaged:
             self._save_hard_state(closed=True)
         self._tail.begin(recovered.dead)
@@ -443,8 +448,8 @@ class Wal:
         return self._remnants.get(replica, [])
 
     def cut_at_damage(self, replica: ReplicaId) -> None:
-        """Durably sets a replica's floor, truncates its log before the first unreadable entry, and keeps the rest as a
-        remnant. No Raft core may be running on the log.
+        """Truncates a replica's log before its first unreadable entry, and keeps the rest as a remnant. It first sets
+        the log's floor durably. No Raft core may be running on the log.
         """
         log = self._logs[replica]
         self.mark_unreadable_damaged()
@@ -456,8 +461,8 @@ class Wal:
         self._damaged_through = self._tail.end >> OFFSET_BITS
 
     def reattach_remnants(self, replica: ReplicaId) -> None:
-        """Durably appends the remnants that now continue the log, as far as disk space allows. No Raft core may be
-        running on the log.
+        """Durably appends remnants to the replica's log once the gap before them is filled, as far as disk space
+        allows. No Raft core may be running on the log.
         """
         log, remnants = self._logs[replica], self.remnants(replica)
         if not remnants or log.end() >= self._floors[replica]:
@@ -490,7 +495,9 @@ class Wal:
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """Calls `mark_damaged` for the segment with the first unreadable entry of each log and remnant."""
+        """Marks the segments in which reads have failed as damaged. Only the first unreadable entry of each log or
+        remnant counts.
+        """
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
@@ -636,17 +643,17 @@ class Wal:
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """Truncates `log` before its first unreadable entry, and returns the remnant. All segments are protected from
-        deletion, because the lost entries may lie in several of them.
+        """Truncates `log` before its first unreadable entry, and returns the remnant. It protects all segment files
+        from deletion, because any of them may hold lost entries that become readable again.
         """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
 
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
-        """Updates the end of `log` for later `LogEndsRecord`s.
+        """Remembers the last term and index of `log`, which later `LogEndsRecord`s write to the WAL.
 
-        With `in_summary`, the next sync also saves the end in the hard-state files. Use that for a new log or an
-        installed snapshot: recovery must know of it and its term even if the WAL's tail is lost.
+        With `in_summary`, the next sync also saves them in the hard-state files. Use that for a new log or an installed
+        snapshot: recovery must know of it and its term even if the WAL's tail is lost.
         """
         self._ends[log.replica] = encode_end(log.replica, log.end())
         if in_summary:
