@@ -27,8 +27,8 @@ UNMERGED_MAX = 16
 cluster shard by shard.
 """
 AGGREGATES_MAX = 32
-"""Within one second, a journal merges events separately for at most this many pairs of name and reason. Further events
-are merged by name alone.
+"""The most groups of merged events per second, one for each pair of name and reason. Further events are merged by name
+alone.
 """
 SHARDS_MAX = 2_048
 """The most shard ids that an aggregated event lists. That many take up to 12 KiB."""

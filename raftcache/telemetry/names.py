@@ -480,7 +480,9 @@ RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations
 KEY_METHODS = ("Get", "Put", "Delete", "CompareAndSwap", "Increment", "Append", "Touch", "TimeToLive")
 """The gRPC methods that work on one key."""
 TIMED_METHODS = (*KEY_METHODS, "Transaction", "Batch", "Pipeline", "Scan", "DeleteRange", "RandomKey")
-"""The gRPC methods that count for the cache's latency, as all Redis commands do. Locks and admin calls wait by design."""
+"""The gRPC methods that are included in the cache's latency figures, along with all Redis commands. Locks and admin
+calls are left out, because they wait by design.
+"""
 OPERATIONS = _counter(
     "raftcache_operations_total",
     "gRPC operations, also in batches, and Redis commands of this node's clients.",

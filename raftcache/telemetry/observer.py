@@ -8,7 +8,9 @@ from raftcache.telemetry.names import EVENTS
 
 
 class TelemetryObserver:
-    """The `Observer` of a real node. It runs on the event loop, once for each batch or rare event."""
+    """The `Observer` of a real node, which records metrics and logs events. It is called on the event loop, once for
+    each batch or rare event.
+    """
 
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 
@@ -55,7 +57,7 @@ class TelemetryObserver:
         self._metrics.wal_write_bytes += written_bytes
 
     def applied(self, took_ns: int, commands: int) -> None:
-        """Records the time to apply a batch. `commands` is unused, because a scrape reads it from the replicas."""
+        """Records the time to apply a batch. It ignores `commands`: a metrics scrape gets that count from the replicas."""
         del commands
         self._metrics.apply_seconds.observe(took_ns / NS_PER_SECOND)
 
