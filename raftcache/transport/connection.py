@@ -94,7 +94,9 @@ class PeerConnection(asyncio.Protocol):
         self._owner = owner
         self._budget = budget
         self._deferred = False
-        """Whether received frames wait for a later event loop iteration."""
+        """Whether the handling of received frames was put off to a later event loop iteration. Reading pauses
+        meanwhile.
+        """
         self._idle_timeout_ms = idle_timeout_ms
         self._node_names = node_names
         self._transport: asyncio.Transport | None = None
@@ -233,7 +235,7 @@ class PeerConnection(asyncio.Protocol):
         return self._reading_paused
 
     def close(self) -> None:
-        """Closes the connection once the written bytes are sent. The owner bounds that wait by calling `abort`."""
+        """Closes the connection once the written bytes are sent. If that takes too long, the owner must call `abort`."""
         if not self.ended and self._transport is not None:
             self.ended = True
             self._transport.close()

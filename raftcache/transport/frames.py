@@ -57,7 +57,7 @@ class FrameType(IntEnum):
     PONG = 12
     GOODBYE = 13
     DURABLE = 14
-    """The payload says how far the sender's log and votes are on its disk."""
+    """The payload says how much of the sender's log, and which of its votes, have been synced to its disk."""
 
 
 _TYPES: tuple[FrameType | None, ...] = (None, *FrameType)

@@ -76,7 +76,7 @@ class HelloRefusalReason(IntEnum):
     TARGET = 3
     """The address belongs to another node than the one that was expected."""
     INCARNATION = 4
-    """The dialer was seen before with a higher incarnation, so its data directory was restored from a copy."""
+    """The dialer's incarnation (number of starts) has decreased, so its data directory was restored from a copy."""
     SELF = 5
     """The dialer has the acceptor's own node id."""
     BUSY = 6
@@ -314,4 +314,6 @@ def decode_refusal(payload: bytes) -> HelloRefusal:
 
 
 DURABLE = struct.Struct("<QQ")
-"""The payload of a DURABLE frame: the sender's synced WAL position, and how often it has saved its votes."""
+"""The payload of a DURABLE frame, in which a node tells a peer how much it has on disk: its synced WAL position, and
+the number of times that it has saved its votes.
+"""

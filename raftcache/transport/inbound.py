@@ -131,8 +131,8 @@ class PeerListener:
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """Ends the links to peers that shared no cluster with this node, so that they dial again as members. Call it
-        once this node has joined a cluster.
+        """Ends the links that were opened before both nodes were in the same cluster, so that the peers dial again as
+        members. Call it once this node has joined a cluster.
         """
         for accepted in list(self._accepted):
             # The one-shot connection that told this node to join still waits for its response. It closes by itself.
@@ -179,8 +179,8 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """Registers a link from a node of this cluster in place of that node's older link, and tells the `PeerHandler`.
-        It ignores connections that are not links.
+        """If the new connection is a link, registers it, closes the same peer's older link, and tells the
+        `PeerHandler`.
         """
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
@@ -214,7 +214,8 @@ class InboundConnection:
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
         self._unconfirmed_hello: Hello | None = None
-        """The peer's HELLO, while this node's reply waits for the peer's confirming DURABLE frame; otherwise None."""
+        """The peer's HELLO while the handshake waits for its last frame (see `_on_confirmation`), and otherwise None.
+        """
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
@@ -230,7 +231,7 @@ class InboundConnection:
         self._leaving = False
         """Whether this node has sent GOODBYE, and so ignores further requests."""
         self._handshake_rounds = 0
-        """The housekeeping rounds that have passed without a handshake. Bytes that trickle in do not reset it."""
+        """How many `housekeep` calls have found the handshake incomplete. Bytes that trickle in do not reset it."""
         self._bytes_sent = 0
         """The bytes sent as of the last housekeeping round. If more were sent since, the peer is still reading, however
         slowly.
@@ -286,8 +287,10 @@ class InboundConnection:
                 raise ProtocolError(f"node {node} sent a {frame_type.name} frame on a connection that it dialed")
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Unregisters the closed connection. If a restarted peer has broken off the handshake, it records that the peer
-        runs on a stale copy of its data directory.
+        """Unregisters the closed connection.
+
+        A restarted peer breaks off the handshake when it learns from it that its data directory is a stale copy. So
+        such a close is recorded as a refusal for that reason.
         """
         if self._snapshot is not None:
             self._snapshot.on_disconnected(error)
@@ -354,7 +357,9 @@ class InboundConnection:
             self._listener.on_handshake_done(self, hello)
 
     def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
-        """Completes the handshake with the DURABLE frame by which the dialer confirms that it is no stale copy."""
+        """Handles the last frame of the handshake, which must be DURABLE: the peer's durable disk position. By sending
+        it, the peer confirms that its data directory is not a stale copy.
+        """
         if frame_type is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
         self._unconfirmed_hello = None
@@ -437,7 +442,7 @@ class InboundConnection:
         return self.connection.silent_rounds * self._local.settings.housekeeping_ms
 
     def flush(self) -> None:
-        """Writes the queued responses to the socket, as far as it takes them."""
+        """Writes as much of the queued responses as the socket accepts."""
         self._dirty = False
         self.connection.write_pending()
 

@@ -85,12 +85,10 @@ class PeerSettings:
     housekeeping_ms: int = 100
     """The interval at which timeouts are checked, and so their precision."""
     accepted_max: int = 128
-    """The most inbound connections at once, besides the links of members: for handshakes, snapshots and one-shot
-    requests.
-    """
+    """The most inbound connections for handshakes, snapshots and one-shot requests. Members' links do not count."""
     links_max: int = 1024
-    """Up to this many inbound links of members are exempt from `accepted_max`. Every node has a link to every other, so
-    this bounds the number of nodes in a cluster.
+    """The most inbound links from cluster members that do not count against `accepted_max`. Every node has a link to
+    every other, so this bounds the number of nodes in a cluster.
     """
     snapshots_in_max: int = 2
     snapshot_stall_ms: int = 30_000
@@ -125,8 +123,8 @@ class PeerHandler(Protocol):
         ...
 
     def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
-        """Returns whether a peer that connects from an unknown address must be refused for now. It may be a copy of a
-        node whose original is still starting at the known address.
+        """Returns whether `node` must be refused for now, because it connects from a new address. It may run on a
+        copied data directory, while the original node is still starting at the known address.
         """
         ...
 
@@ -157,8 +155,8 @@ class PeerHandler(Protocol):
         this node at a later disk position, under `boot_id`. A `boot_id` of 0 means that another process with this
         node's id is connected to `by` now.
 
-        The process must end before it votes or acknowledges anything, unless it works with a majority of the cluster.
-        In that case `by` is the copy.
+        This process must exit before it votes or acknowledges anything. The exception is a node that is working with a
+        majority of the cluster: then `by` is taken to be the copy.
         """
         ...
 
@@ -211,7 +209,9 @@ class Flushable(Protocol):
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """Returns the identity that a node presents in handshakes. The name `realm` is mixed into its cluster id."""
+    """Returns the identity that a node presents in handshakes. `realm`, the setting `node.realm`, is mixed into the
+    cluster id, so that a copy of the cluster in another realm counts as another cluster.
+    """
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.limits.frame_bytes_max, NEWEST
@@ -251,7 +251,9 @@ class LocalNode:
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
     harmless_refusals: set[NodeId] = field(default_factory=set)
-    """The nodes in `refusals` that are not at fault: they meant to dial another node, or this node was busy."""
+    """The nodes in `refusals` whose handshake was refused through no fault of theirs: they meant to dial another node,
+    or this node was busy.
+    """
     boot_ids: OwnBootIds | None = None
     """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
     refuses links until then.
@@ -304,7 +306,9 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
-        """Records the durable disk position of `node`. Under one boot id, the position never goes back."""
+        """Records the boot id of `node`, and how much of its log and votes it has synced to disk. The recorded position
+        never decreases while the boot id stays the same.
+        """
         if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
             self.last_seen[node] = (
@@ -356,8 +360,8 @@ class LocalNode:
         return verdict
 
     def check_duplicate_node(self, theirs: PeerIdentity) -> HelloRefusal | None:
-        """Returns a refusal if another process with the same node id as `theirs` has an open link to this node;
-        otherwise None. Two live processes with one id run on copies of one data directory.
+        """Returns a refusal if another process with the node id of `theirs` has an open link to this node, and
+        otherwise None. If both processes are alive, one runs on a copy of the other's data directory.
 
         The older link may be dead, because a host that loses power leaves its connection open. So the refusal is `BUSY`
         at first. If the older link sends more bytes, the refusal becomes `DUPLICATE_NODE`. If that link misses its
@@ -402,10 +406,11 @@ class LocalNode:
         return log <= log_now and votes <= votes_now
 
     def check_stale_copy(self, last_seen: BootPosition, by: NodeId) -> RaftCacheError | None:
-        """Returns None if this data directory has reached the position at which the peer `by` last saw it.
+        """Checks whether this data directory is a stale copy. Returns None if it has reached `last_seen`, the position
+        at which the peer `by` last saw it.
 
-        Otherwise it tells the handler, which usually ends the process. If the handler concludes that the peer is the
-        copy, the error for the connection is returned.
+        Otherwise it calls `on_stale_copy`, which usually ends the process. If that call returns, the peer is the copy,
+        and the result is the error with which to refuse the peer.
         """
         if last_seen == NEVER_SEEN or self.has_reached(last_seen):
             return None

@@ -68,7 +68,9 @@ class PeerNetwork:
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """Opens no socket. A member of a cluster refuses links until `enable_membership` is called."""
+        """Creates the network without opening a socket. If this node belongs to a cluster, it refuses links until
+        `enable_membership` is called.
+        """
         self._local = local
         self._address_of = address_of
         self._links: dict[NodeId, OutboundLink] = {}
@@ -175,8 +177,8 @@ class PeerNetwork:
         return link is not None and link.state is LinkState.UP and not link.bootstrap_only
 
     def drops_connections(self, node: NodeId) -> bool:
-        """Returns whether a recent attempt to open a snapshot connection to `node` got no reply. A firewall may block
-        new connections while an older link still works.
+        """Returns whether new connections to `node` seem blocked: a recent attempt to open one for a snapshot got no
+        reply. A firewall may block new connections while an older link still works.
         """
         return self._outgoing_snapshots.connect_failed_recently(node)
 

@@ -61,8 +61,9 @@ from raftcache.transport.requests import (
 )
 
 DUPLICATE_NODE_IDLE_TIMEOUTS = 3
-"""This node concludes that another process has its id once a peer has refused it as a duplicate for this many idle
-timeouts (9 s by default). Until then, the cause may be a dead connection from this node's previous process.
+"""How long a peer may refuse this node as a duplicate, in idle timeouts (9 s by default). After that, this node
+concludes that another process has its id. Until then, the cause may be a dead connection from this node's previous
+process.
 """
 PING = struct.Struct("<Q")
 """The payload of PING and PONG frames: the monotonic time of the ping's sender, in nanoseconds."""
@@ -112,7 +113,7 @@ class OutboundLink:
         self._address = address
         self._dialed_address: Address | None = None
         self._on_idle = on_idle
-        """The callback of a one-shot link for when its request has ended; None for other links."""
+        """A one-shot link calls this when its request has ended. It is None for other links."""
         self._peer = (
             f"node {node}" if node != ANY_NODE else f"the node at {format_address(address() or ('nowhere', 0))}"
         )
@@ -130,7 +131,7 @@ class OutboundLink:
         self._ping_pending = False
         self._too_large_reported = 0
         self._sent_durable: tuple[int, int] | None = None
-        """The durable position of this node that was last sent to the peer, or None if none was sent yet."""
+        """How far this node's log and votes are durable, as last reported to the peer. None before the first report."""
         self._duplicate_since_ns = 0
         """The time since which the peer refuses this node with `DUPLICATE_NODE`; 0 if it does not."""
         self._closed = False
@@ -199,10 +200,11 @@ class OutboundLink:
             self._dial_task = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
 
     def _queue_durable_position(self) -> bool:
-        """Queues a DURABLE frame if this node's disk position has changed, and returns whether it did.
+        """Queues a DURABLE frame, which says how far this node's log and votes are on disk, if that has changed.
+        Returns whether it did.
 
-        The frame is sent before all messages. A peer that gets a vote or an acknowledgement can therefore recognize a
-        stale copy of this data directory that lacks it.
+        The frame precedes all messages, so the peer knows the position of every vote or acknowledgement that it gets.
+        It can then detect if this node restarts from an older copy of its data directory.
         """
         if self._sent_durable is None or (durable := self._local.durable()) == self._sent_durable:
             return False
@@ -439,7 +441,7 @@ class OutboundLink:
 
     def _on_duplicate_node(self, explanation: str) -> None:
         """Handles a handshake that the peer refused because another process has this node's id. If such refusals
-        persist, that process must be alive, so this node is reported as a stale copy.
+        persist, that process must be alive. This node then reports that it runs on a stale copy of a data directory.
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns

@@ -41,9 +41,9 @@ RPC_BYTES_MAX = 32 << 20
 QUANTUM_BYTES = 256 << 10
 """The bytes that the RPC queue or the bulk queue may write before the other one is served: 2 ms at 1 Gbit/s."""
 SECTION_BYTES_MAX = 96 << 10
-"""Urgent messages and Appends share one frame up to this size. Beyond it they are separated, because a frame is handled
-only when all of it has arrived. The size holds the heartbeats *and* replies of 1,025 shards (about 50 KiB), and is below the
-smallest `limits.frame_bytes_max` (128 KiB).
+"""Urgent messages and Appends share one frame up to this size. Beyond it they are sent separately, because urgent
+messages would have to wait until the whole frame has arrived. The size holds the heartbeats *and* replies of 1,025
+shards (about 50 KiB), and is below the smallest `limits.frame_bytes_max` (128 KiB).
 """
 
 
@@ -141,7 +141,9 @@ class Outbox:
         return True
 
     def add_control(self, frame_type: FrameType, payload: bytes) -> None:
-        """Queues a frame that leaves before all messages. A DURABLE frame replaces an older one that still waits."""
+        """Queues a control frame, such as PING, ahead of all messages. A DURABLE frame reports how much this node has
+        synced to disk, so only the newest one stays queued.
+        """
         if self._control and frame_type is FrameType.DURABLE:
             self._control = [each for each in self._control if each[0] is not frame_type]
         self._control.append((frame_type, payload))

@@ -109,8 +109,9 @@ class BeginSnapshot(Protocol):
     def __call__(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> SnapshotSink:
-        """Returns the sink for an incoming snapshot. Raises: `RaftCacheError` if the snapshot is not wanted; the sender
-        gets the message.
+        """Returns the sink for an incoming snapshot.
+
+        Raises: `RaftCacheError` to refuse the snapshot. The error's text is passed on to the sender.
         """
         ...
 
@@ -288,8 +289,8 @@ class SnapshotReceiver:
 
 
 CONNECT_FAILURE_MEMORY_NS = 15_000_000_000
-"""How long a peer counts as dropping connections after a snapshot connection to it got no reply. Raft retries far more
-often than this while a follower needs a snapshot.
+"""How long this node remembers that a peer did not answer a snapshot connection. A lasting failure is never forgotten,
+because Raft retries the snapshot far more often than this.
 """
 
 
