@@ -18,7 +18,8 @@ NS_PER_SECOND = 1_000_000_000
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 boot_seconds: Callable[[], float] = time.monotonic if _BOOT_CLOCK is None else partial(time.clock_gettime, _BOOT_CLOCK)  # noqa: TID251 - Windows has no other
 """Returns the seconds of a monotonic clock that keeps counting while the machine is suspended: CLOCK_BOOTTIME on Linux,
-and CLOCK_MONOTONIC on macOS. It is not a `Clock`, because every read from a client's cache calls it.
+and CLOCK_MONOTONIC on macOS. It is a bare function rather than a `Clock` for speed: every read from a client's cache
+calls it.
 """
 
 

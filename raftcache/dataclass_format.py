@@ -46,13 +46,17 @@ class _ClassLayout:
         self.check_fields: Any = getattr(kind, "check_fields", None)
         self.struct: Any = None
         self.has_declared_structs = False
-        """Whether a field holds a hand-written `Struct`. msgspec validates such a value only when decoding it."""
+        """Whether a field holds a hand-written `Struct`. msgspec validates those only when decoding, so `encode` must
+        then decode its own output as a check.
+        """
         self.nested: list[tuple[int, object, object]] = []
-        """`(position, default as Struct, default as dataclass)` for each encoded field that holds dataclasses. If a
-        decoded field equals its default, the default object is reused.
+        """The encoded fields that hold dataclasses, and so must be converted after decoding. Each item is `(position,
+        default as Struct, default as dataclass)`. A field that equals its default needs no conversion.
         """
         self.local: list[tuple[int, object]] = []
-        """The position and the default of each `Local` field that comes before an encoded one."""
+        """The position and default of each `Local` field. Such fields are not encoded, so decoding inserts their
+        defaults. Those after the last encoded field need no entry.
+        """
 
 
 class DataclassFormat(Generic[T]):

@@ -70,7 +70,7 @@ def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVers
 class Format(Generic[T]):
     """Encodes and decodes the values of one type as MessagePack.
 
-    `what` names a value in error messages, and `error` makes the exception for malformed bytes from such a message.
+    `what` names a value in error messages. For malformed bytes, `decode` raises `error(message)`.
     """
 
     def __init__(self, what: str, value_type: TypeForm[T], error: Callable[[str], Exception] = MalformedBytes) -> None:

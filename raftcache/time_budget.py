@@ -74,9 +74,7 @@ class WorkBudget:
         self._work, self._started = 0, False
 
     def charge(self, work: int) -> None:
-        """Counts `work` that was done, such as a number of bytes, against this event-loop iteration's limit
-        `work_max`.
-        """
+        """Counts finished `work`, such as a number of bytes, against the limit `work_max` of this iteration."""
         self._work += work
 
     def exhaust(self) -> None:
@@ -122,7 +120,7 @@ class SharedBudget:
         self._running = False
         """Whether the budget of the current event-loop iteration has started. If so, `_next_turn` is scheduled."""
         self._just_resumed = False
-        """Whether the next call of `spent` is the first one of a caller that was just resumed."""
+        """Whether a deferred caller was just resumed. Its first call of `spent` returns False, so it makes progress."""
         self._waiting: FairQueue[Callable[[], None]] = FairQueue()
 
     def spent(self) -> bool:
