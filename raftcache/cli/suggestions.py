@@ -132,9 +132,9 @@ def subcommand_names(ctx: click.Context, words: Sequence[str]) -> list[str]:
 
 
 def suggestion(ctx: click.Context, words: Sequence[str], *, typos: bool = True) -> str:
-    """Returns a sentence that names what `words` probably mean, or an empty string.
+    """Returns a hint for the unknown command `words`, or an empty string.
 
-    The words are corrected one by one, so `member add` leads to `node join`. `typos` allows a guess by spelling.
+    Each word is looked up as a synonym, so `member add` leads to `node join`. `typos` also allows a guess by spelling.
     """
     if _REDIS_ONLY.fullmatch(words[0]):
         return "Send it with a Redis client: see `raftcache help redis`."

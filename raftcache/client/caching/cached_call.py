@@ -229,8 +229,8 @@ class CachedCall:
                 yield from shielded(self._revoke_leases())
 
     def invalidate(self) -> Flow[None]:
-        """Deletes the cached result, and keeps a running computation from storing its own. It uses two deletes and no
-        transaction, because a full shard accepts only deletes.
+        """Deletes the claim, so that a running computation cannot store its result, and then the cached result. It uses
+        no transaction, because a full shard accepts only deletes.
         """
         for key in (self._claim_key, self._key):
             yield from run_operation(self._core, ops.delete(key), None)

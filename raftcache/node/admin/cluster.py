@@ -411,8 +411,8 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns `metadata` with a new job for the replica change `spec`, already started if possible. Older replica
-    changes advance first, so that the new one does not overtake them.
+    """Returns `metadata` with a new job for the replica change `spec`, already started if possible. It first advances
+    the older replica changes, so that the new one does not overtake them.
     """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():

@@ -192,8 +192,8 @@ class NamespaceAdmin:
     async def _await_adoption(
         self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool
     ) -> list[SuspendedPart]:
-        """Waits until the shards of `namespaces` have adopted the namespace list `listed`. If `by_nodes` is true, it
-        also waits for all nodes that respond. Returns the state of the suspended namespaces in those shards.
+        """Waits until the shards of `namespaces` use the namespace list `listed`. With `by_nodes`, all nodes that
+        respond must have the list too. Returns what the shards report about those namespaces that are suspended.
 
         Raises: `Unavailable` after `ADOPTION_TIMEOUT_NS`.
         """

@@ -43,8 +43,8 @@ from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, Ke
 from raftcache.time_budget import WorkBudget
 
 CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
-"""The share of a delegation's duration for which the client may serve copies. The rest allows its clock and the
-leader's to drift by 11 % each: 0.8 <= (1 - 0.11) / (1 + 0.11).
+"""The share of a delegation's duration for which the client may serve copies. At 80 %, its clock and the leader's may
+drift by 11 % each, because 0.8 <= (1 - 0.11) / (1 + 0.11).
 """
 VALUE_BYTES_MAX: Final = 1 << 20
 """The largest value that clients may cache. Larger ones would delay the recalls that are sent after them."""

@@ -46,9 +46,7 @@ from raftcache.storage.wal.wal import ReplicaLog, ReplicaWrite
 NEVER = 1 << 62
 """A tick that is never reached. It marks an absent replica for which no retry is scheduled."""
 BACKOFF_TICKS_MIN = 10
-"""The first backoff (1 s) before a replica is opened or rebuilt again after a failure. The very first rebuild starts at
-once.
-"""
+"""The shortest backoff (1 s) between two attempts to open or rebuild a replica."""
 BACKOFF_TICKS_MAX = 600
 """The longest backoff (1 min) between two attempts to open or rebuild a replica. It is reached if the disk is full or
 every attempt fails alike.

@@ -60,8 +60,8 @@ class SpaceGuard:
         return 0 if self.write_refusal else usable_bytes(self._env)
 
     def tick(self) -> None:
-        """Checks the free memory, and whether the disk has just become full. That cannot wait for the periodic
-        `check_disk`, because a fast client fills the disk's reserve in a second.
+        """Makes the node refuse writes as soon as its memory or disk space runs low. The periodic `check_disk` would
+        come too late, because a fast client can use up the remaining space in a second.
         """
         if not self.disk_low and self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min:
             self.check_disk()

@@ -180,7 +180,7 @@ class PendingWrites:
         return None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
-        """Inserts `request` at the front of the queue, but after any leading writes whose type is in `urgent`."""
+        """Queues `request` behind the `urgent` operations at the front of the queue, and ahead of all other writes."""
         position = 0
         while position < len(self._queue) and isinstance(self._queue[position].operation, urgent):
             position += 1

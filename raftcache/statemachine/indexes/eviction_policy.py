@@ -166,7 +166,7 @@ class S3FifoPolicy(EvictionPolicy):
         queues.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
-        """Returns the next victims, which stay chosen until they are used or removed."""
+        """Returns up to `most` keys to evict. Later calls return a key again until it is accessed or removed."""
         queues = self.queues
         chosen = queues.count - queues.lengths[SMALL] - queues.lengths[MAIN]
         for _ in range(min(most, queues.count) - chosen):

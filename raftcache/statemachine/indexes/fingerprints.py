@@ -208,7 +208,9 @@ def _fingerprints(keys: list[bytes]) -> str:
 
 
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
-    """Cuts the sorted `keys` into one or more blocks, and returns their lower bounds and their fingerprints."""
+    """Cuts the sorted `keys` into one or more blocks, of which the first begins at `start`. Returns the lower bounds of
+    the blocks, and for each block a string with a 16-bit hash of every key.
+    """
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
     return starts, [_fingerprints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 

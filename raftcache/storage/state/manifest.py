@@ -40,7 +40,7 @@ class SyncFailed(RaftCacheError):
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The description of one commit of a database that holds a shard's complete state as of one log entry."""
+    """Describes a checkpoint: the database commit that has a shard's complete state up to the log entry `index`."""
 
     format: str
     """The name of the storage engine's file format. It is only compared for equality."""

@@ -150,7 +150,9 @@ class SegmentedLog:
         self._sync_bytes_mean = 0
         """The running mean of the bytes that one sync makes durable, over about 16 syncs."""
         self._last_watermark = NO_POSITION
-        """The value of `synced` when the last batch was written. That batch stores it as its watermark."""
+        """The position up to which the log was durable when the last batch was written. That batch stores it, so that
+        recovery can tell damage before this position from a torn write after it.
+        """
 
     def begin(self, dead: Sequence[Segment]) -> None:
         """Deletes the `dead` segments, and continues the log in a fresh one. It is crash-safe: after a crash at any

@@ -205,10 +205,10 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 
 def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> ShardId:
     """Validates and returns a shard number that a client sent. `may_be_closed` also accepts the closed parent of a
-    split, until that is removed.
+    split.
 
-    Raises: `InvalidRequest` for the catalog; `WrongShard` for a shard that is not in this node's map, because the
-    caller would wait in vain for its leader.
+    Raises: `InvalidRequest` for the catalog; `WrongShard` for a shard that this node does not know, so that the caller
+    does not wait for its leader.
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(

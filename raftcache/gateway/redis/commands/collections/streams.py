@@ -242,7 +242,7 @@ def _xread(view: SlotView, reader: ArgumentReader) -> Steps:
 
 
 def _xread_waits(options: ArgumentReader) -> Wait | None:
-    """Returns the timeout of an XREAD and what it waits for: a write to any of its streams. None without BLOCK."""
+    """Returns how long an XREAD waits for a write to one of its streams, or None if it has no BLOCK option."""
     block_ms = ReadOptions(options).block_ms
     return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 
