@@ -170,7 +170,8 @@ def test_the_port_has_the_mutual_tls_of_the_client_port(tmp_path: Path) -> None:
     for name, data in (("cert", own.chain), ("key", own.key), ("ca", authority.chain)):
         (tmp_path / name).touch(0o600)
         (tmp_path / name).write_bytes(data)
-    secured = settings() | {f"tls.client_{name}": tmp_path / name for name in ("cert", "key", "ca")}
+    secured = settings() | {f"tls.{name}": tmp_path / name for name in ("key", "ca")}
+    secured |= {"tls.cert": f"{tmp_path / 'cert'}, peer=off, admin=off", "tls.client_auth": "required"}
     credentials = grpc.ssl_channel_credentials(authority.chain, own.key, own.chain)
     trusting = {"ssl": True, "ssl_ca_certs": tmp_path / "ca"}
     with running(tmp_path, nodes=1, shards=1, settings=secured, credentials=credentials) as cluster:
