@@ -38,6 +38,8 @@ from tests.simulation.zoo import BUGS, broken
 
 TRIALS = 5
 BUDGET_S = 60.0
+SEEDS_MIN = 100
+"""The seeds that a trial may try even beyond its budget. Some bugs show in only one of ten seeds that take 2 s each."""
 SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
@@ -98,7 +100,7 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
             took = time.process_time() - started
             if verdict.problems:
                 return verdict.problems[0].kind, took, seeds
-            if took > budget_s:
+            if took > budget_s and seeds >= SEEDS_MIN:
                 return None
     return None
 
@@ -131,7 +133,9 @@ def main() -> int:
     unknown = sorted(set(arguments.bugs) - BUGS.keys())
     if unknown:
         parser.error(f"no such bug: {', '.join(unknown)}; there are: {', '.join(BUGS)}")
-    print(f"seeds from {arguments.first}, at most {arguments.budget:.0f} s of CPU time per trial\n")
+    print(
+        f"seeds from {arguments.first}, {arguments.budget:.0f} s of CPU time but at least {SEEDS_MIN} seeds per trial\n"
+    )
     print("| bug | what is broken | caught | median s | slowest s | median seeds | by |")
     print("|---|---|---|---|---|---|---|", flush=True)
     names = arguments.bugs or [name for name in BUGS if BUGS[name].habitat != "tests"]
