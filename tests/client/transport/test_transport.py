@@ -323,11 +323,13 @@ async def test_more_calls_than_the_node_allows_wait_for_their_turn() -> None:
 async def test_the_deadline_is_sent_and_enforced_locally(kind: Any) -> None:
     """At the deadline a call to a silent node is cancelled there and ends with an unknown outcome."""
     async with both(silent, kind=kind) as pair:
-        failure = await pair.ask(seconds=0.05)
+        for _ in range(100):  # On a busy machine, the deadline may pass before the call is sent.
+            if not (failure := await pair.ask(seconds=0.05)).definite:
+                break
         assert (WHO_KNOWS, True) == (outcome(failure), failure.timed_out)
+        await until(lambda: any(peer.resets for peer in pair.node.peers))
         assert [51_000_000] == pair.node.timeouts_ns
-        await until(lambda: pair.node.peers[0].resets)
-        assert [CANCEL] == pair.node.peers[0].resets
+        assert [CANCEL] == [reset for peer in pair.node.peers for reset in peer.resets]
 
 
 async def test_a_cancelled_call_is_cancelled_at_the_node() -> None:
