@@ -20,6 +20,7 @@ Support for the tests of one part:
 - `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
 - `documents`: runs the code blocks of a document.
 - `properties`: the alphabet of property tests, and their number of examples.
+- `resources`: small disks, slow disks, memory limits and cold pages for real processes.
 - `settings`: changes settings by their names alone.
 - `sources`: the project's own files, for the tests that check its rules.
 - `spans`: a tracer that records its spans.

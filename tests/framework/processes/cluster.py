@@ -61,6 +61,8 @@ class Node:
     settings: dict[str, object] = field(default_factory=dict)
     arguments: list[str] = field(default_factory=list)
     """Further command-line arguments for `raftcache serve`."""
+    prefix: list[str] = field(default_factory=list)
+    """A command that executes the node's command, such as that of a memory limit."""
     process: subprocess.Popen[bytes] | None = None
     release: Path | None = None
     """The directory or wheel of another build that the next process runs; None: this tree."""
@@ -107,6 +109,7 @@ class Node:
             "log.format": "json",
         } | self.settings
         command = [
+            *self.prefix,
             sys.executable,
             "-m",
             self.module,
