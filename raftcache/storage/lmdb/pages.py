@@ -55,6 +55,17 @@ PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
 _LITTLE_ENDIAN: Final = sys.byteorder == "little"
 _PAGES_MAX: Final = 1 << 34
 """The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
+BATCH_READS: Final = 32
+"""The most pages of one level, or large values, that a scan requests from the disk at once. It requests one batch while
+it reads the one before. More would delay the syncs of the log on a disk that limits the requests per second.
+"""
+BATCH_BYTES: Final = 512 << 10
+"""A batch of records ends at this size. That bounds a scan's memory, and the page cache that it needs."""
+REQUEST_BYTES: Final = 128 << 10
+"""The largest readahead request. With its default settings, Linux may cut a larger one short."""
+
+_PageRange = tuple[int, bytes, bytes | None]
+"""The number of a page, and the range `[first, end)` of the keys that the pages above allow for it."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -153,6 +164,16 @@ class _PageTally:
         self.branch_pages = self.leaf_pages = self.overflow_pages = self.entries = 0
 
 
+class _RecordBatch:
+    """Consecutive records of a scan, whose large values are not read yet."""
+
+    def __init__(self) -> None:
+        self.records: list[tuple[bytes, bytes]] = []
+        self.large: list[tuple[int, int, int]] = []
+        """For each large value: its first page, its size, and its position in `records`."""
+        self.size = 0
+
+
 class CommitReader:
     """Reads the `Records` of one commit directly from an LMDB file. Nobody may overwrite that commit's pages meanwhile.
 
@@ -247,48 +268,78 @@ class CommitReader:
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yields the records of `tree` with keys in `[lo, hi)` in lists, ascending.
 
-        A list ends with its leaf page or with a large value, so that memory stays bounded. Each page is counted in
-        `tally`, if there is one.
+        Each page is counted in `tally`, if there is one.
         """
-        # Each item is a page, its level (1 is a leaf), and the range of keys that the pages above allow for it.
-        stack: list[tuple[int, int, bytes, bytes | None]] = (
-            [(tree.root_page, tree.depth, b"", None)] if tree.depth else []
-        )
-        while stack:
-            number, level, first, end = stack.pop()
-            page, offsets, keys = self._read_nodes(tree, number, level, first, end)
+        requested, batch = _RecordBatch(), _RecordBatch()
+        for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, tally)):
+            page, offsets, keys = self._read_nodes(tree, number, 1, first, end)
             if tally is not None:
                 tally.mark(number, 1)
-                tally.branch_pages += level > 1
-                tally.leaf_pages += level == 1
-                tally.entries += len(keys) if level == 1 else 0
-            stop = len(keys) if hi is None else bisect_left(keys, hi)
-            if level == 1:
-                records: list[tuple[bytes, bytes]] = []
-                for at in range(bisect_left(keys, lo) if lo else 0, stop):
-                    value = self._value(number, page, offsets[at], tally)
-                    records.append((keys[at], value))
-                    if len(value) > self._page_bytes:
-                        yield records
-                        records = []
-                yield records
-                continue
-            waiting = len(stack)
-            for at in range(stop - 1, max(0, bisect_right(keys, lo) - 1) - 1, -1):
-                low, high, _ = _node(page, offsets[at])
-                stack.append((low | high << 32, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
-            if tally is not None:
-                self._prefetch(sorted([child[0] for child in stack[waiting:]]))
+                tally.leaf_pages += 1
+                tally.entries += len(keys)
+            for at in range(bisect_left(keys, lo) if lo else 0, len(keys) if hi is None else bisect_left(keys, hi)):
+                size, flags, key_bytes = _node(page, offsets[at])
+                start, value = offsets[at] + NODE_BYTES + key_bytes, b""
+                if flags == 0 and start + size <= len(page):
+                    value = page[start : start + size]
+                elif flags == LARGE_VALUE and start + 8 <= len(page):
+                    batch.large.append((_u64(page, start), size, len(batch.records)))
+                else:
+                    raise Corruption(f"a node of page {number} is damaged")
+                batch.records.append((keys[at], value))
+                batch.size += key_bytes + size
+                if len(batch.large) == BATCH_READS or batch.size >= BATCH_BYTES:
+                    self._request_values(batch)
+                    yield self._read_values(requested, tally)
+                    requested, batch = batch, _RecordBatch()
+            if not (requested.large or batch.large):
+                yield requested.records + batch.records
+                requested, batch = _RecordBatch(), _RecordBatch()
+        self._request_values(batch)
+        yield self._read_values(requested, tally)
+        yield self._read_values(batch, tally)
 
-    def _prefetch(self, numbers: list[int]) -> None:
-        """Asks the kernel to read ahead the pages `numbers`, which must be sorted. Adjacent pages share one request.
-        This speeds up a start after a power cut, when the page cache is empty.
-        """
+    def _pages_of(
+        self, tree: BTree, level: int, lo: bytes, hi: bytes | None, tally: _PageTally | None
+    ) -> Iterator[_PageRange]:
+        """Yields the pages of `level` that may have keys in `[lo, hi)`, by reading those above. Level 1 is the leaves."""
+        if level == tree.depth:
+            yield tree.root_page, b"", None
+        if level >= tree.depth:
+            return
+        for number, first, end in self._read_ahead(self._pages_of(tree, level + 1, lo, hi, tally)):
+            page, offsets, keys = self._read_nodes(tree, number, level + 1, first, end)
+            if tally is not None:
+                tally.mark(number, 1)
+                tally.branch_pages += 1
+            for at in range(max(0, bisect_right(keys, lo) - 1), len(keys) if hi is None else bisect_left(keys, hi)):
+                low, high, _ = _node(page, offsets[at])
+                yield low | high << 32, keys[at], keys[at + 1] if at + 1 < len(keys) else end
+
+    def _read_ahead(self, pages: Iterator[_PageRange]) -> Iterator[_PageRange]:
+        """Yields `pages`, each after it and the next batch have been requested from the disk."""
+        requested: list[_PageRange] = []
+        while batch := list(islice(pages, BATCH_READS)):
+            self._request([page[0] for page in batch])
+            yield from requested
+            requested = batch
+        yield from requested
+
+    def _request_values(self, batch: _RecordBatch) -> None:
+        """Requests the large values of `batch` from the disk. The rest of a huge one is left to its read."""
+        numbers: list[int] = []
+        for first, size, _ in batch.large:
+            numbers += range(first, first + (HEADER_BYTES + min(size, BATCH_BYTES) - 1) // self._page_bytes + 1)
+        self._request(numbers)
+
+    def _request(self, numbers: list[int]) -> None:
+        """Asks the kernel to read the pages `numbers`, and does not wait for them. Adjacent pages share a request."""
+        numbers.sort()
         first = 0
         for at in range(1, len(numbers) + 1):
-            if at == len(numbers) or numbers[at] != numbers[at - 1] + 1:
+            size = (at - first) * self._page_bytes
+            if at == len(numbers) or numbers[at] != numbers[at - 1] + 1 or size >= REQUEST_BYTES:
                 if numbers[first] < self.meta.page_count:
-                    size = (at - first) * self._page_bytes
                     os.posix_fadvise(self._descriptor, numbers[first] * self._page_bytes, size, os.POSIX_FADV_WILLNEED)
                 first = at
 
@@ -334,27 +385,19 @@ class CommitReader:
             raise Corruption(f"page {number} has a key that a lookup would search for in the next page")
         return page, offsets, keys
 
-    def _value(self, number: int, page: bytes, offset: int, tally: _PageTally | None) -> bytes:
-        """Returns the value of the node at `offset` of the leaf `page`, which has the page number `number`.
-
-        A large value is read from its overflow pages, which are counted in `tally` if there is one.
-        """
-        size, flags, key_bytes = _node(page, offset)
-        start = offset + NODE_BYTES + key_bytes
-        if flags == 0 and start + size <= len(page):
-            return page[start : start + size]
-        if flags != LARGE_VALUE or start + 8 > len(page):
-            raise Corruption(f"a node of page {number} is damaged")
-        first = int.from_bytes(page[start : start + 8], sys.byteorder)
-        found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, HEADER_BYTES))
-        # The run may be longer than its value needs, because LMDB lets a value shrink in place.
-        fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
-        if found != first or kind != OVERFLOW or not fits:
-            raise Corruption(f"the overflow page {first} is damaged, or page {number} wrongly points to it")
-        if tally is not None:
-            tally.mark(first, count)
-            tally.overflow_pages += count
-        return self._read(first, HEADER_BYTES, size)
+    def _read_values(self, batch: _RecordBatch, tally: _PageTally | None) -> list[tuple[bytes, bytes]]:
+        """Returns the records of `batch` with their large values, whose pages are counted in `tally` if there is one."""
+        for first, size, at in batch.large:
+            found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, HEADER_BYTES))
+            # The run may be longer than its value needs, because LMDB lets a value shrink in place.
+            fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
+            if found != first or kind != OVERFLOW or not fits:
+                raise Corruption(f"the overflow page {first} is damaged, or a leaf wrongly points to it")
+            if tally is not None:
+                tally.mark(first, count)
+                tally.overflow_pages += count
+            batch.records[at] = batch.records[at][0], self._read(first, HEADER_BYTES, size)
+        return batch.records
 
     def _read(self, number: int, offset: int, size: int) -> bytes:
         """Returns `size` bytes from `offset` in the page `number` on. They may extend into the following pages."""

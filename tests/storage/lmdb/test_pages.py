@@ -1,5 +1,6 @@
 """The page reader against LMDB itself: it accepts every intact file, and LMDB can use every file that it accepts."""
 
+import os
 import struct
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.storage.lmdb.pages import CommitReader, MetaPage, restore_root
+from raftcache.storage.lmdb.pages import BATCH_BYTES, BATCH_READS, CommitReader, MetaPage, restore_root
 from raftcache.storage.lmdb.records import LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE
 from tests.framework.storage.lmdb_files import CONFIG, Contents, read_all, write_at_random, write_sample
@@ -162,3 +163,47 @@ def test_separator_that_hides_only_the_last_key_of_a_leaf_is_found(tmp_path: Pat
 
     with pytest.raises(Corruption, match="in the next page"):
         read_all(path)
+
+
+class ColdDisk:
+    """Counts the waits of a reader with an empty page cache. One wait completes all requests that are in flight."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.waits = self.ahead_max = 0
+        self.unread: set[int] = set()
+        """The pages that were requested and not read yet."""
+        self._cached: set[int] = set()
+        self._pread = os.pread
+        monkeypatch.setattr(os, "pread", self._read)
+        monkeypatch.setattr(os, "posix_fadvise", self._request)
+
+    def _request(self, descriptor: int, offset: int, size: int, advice: int) -> None:
+        self.unread.update(range(offset // PAGESIZE, (offset + size) // PAGESIZE))
+        self.ahead_max = max(self.ahead_max, len(self.unread))
+
+    def _read(self, descriptor: int, size: int, offset: int) -> bytes:
+        pages = set(range(offset // PAGESIZE, (offset + size - 1) // PAGESIZE + 1))
+        if not pages <= self._cached:
+            self.waits += 1
+            self._cached |= pages | self.unread
+        self.unread -= pages
+        return self._pread(descriptor, size, offset)
+
+
+@pytest.mark.parametrize("lo", [b"", b"0"], ids=["whole", "range"])
+@pytest.mark.parametrize("sizes", [[1500], [8200], [1500, 1500, 8200]], ids=["small", "large", "mixed"])
+def test_scan_keeps_many_reads_in_flight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sizes: list[int], lo: bytes
+) -> None:
+    """A scan waits once for dozens of leaves or large values, and requests only the pages that it needs next."""
+    content = [(b"%04d" % number, bytes(sizes[number % len(sizes)])) for number in range(600)]
+    with closing(LmdbRecords(tmp_path, CONFIG)) as records:
+        for key, value in Random(1).sample(content, len(content)):
+            records.put(key, value)
+        records.flush()
+    with closing(CommitReader(str(tmp_path / DATA_FILE), None)) as reader:
+        disk = ColdDisk(monkeypatch)
+        assert content == list(reader.scan(lo, None))
+    assert disk.waits <= len(content) // BATCH_READS
+    assert disk.ahead_max <= 2 * (BATCH_READS + BATCH_BYTES // PAGESIZE)
+    assert set() == disk.unread
