@@ -413,6 +413,8 @@ class Engine:
                     self._send(replica, message)
                 if ready.snapshot is not None:
                     self.snapshots.install(replica, ready)
+                    if replica.stopped:
+                        return None
                     if replica.shard == CATALOG_SHARD:
                         self.replicated_metadata.on_applied(replica)
                 if ready.entries and ready.entries[-1].term != replica.clock.synced_term:

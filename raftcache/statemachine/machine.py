@@ -34,7 +34,6 @@ from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.codec import MalformedBytes, decode_batch, namespaces_epoch_of, time_of_day_of
 from raftcache.statemachine.executor import OperationExecutor
-from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
@@ -70,29 +69,26 @@ from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import ALLOCATION, ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import HASH_BYTES, StateHash
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.tables.usage import count_usage
 from raftcache.statemachine.write_back import FlushedPosition, WriteBack
-
-FINGERPRINTS_AT_ONCE = 4096
-"""How many keys one call of `extend_fingerprints` handles. A shard with fewer keys has all their fingerprints before it
-serves anything.
-"""
 
 
 class StateMachine:
     """Applies committed log entries to a shard's keys, leases and sessions, serves reads, and flushes its state."""
 
-    def __init__(self, records: Records, limits: LimitsSection) -> None:
+    def __init__(self, records: Records, limits: LimitsSection, indexes: StateIndexes | None = None) -> None:
         """Loads a shard's state machine from the store `records`, which `create` or a finished flush must have written.
 
-        `limits` only bound the size of read results, and never affect the state.
+        `limits` only bound the size of read results, and never affect the state. It takes over the `indexes` of
+        `records`. Without them it reads every record, so a node must pass them.
 
         Raises: `Corruption` if a record is damaged, missing or inconsistent; `UnsupportedVersion` if a newer release
         wrote it.
         """
         state = AppliedState.load(records)
-        checksums = RecordChecksums(count=state.record_count, state_hash=state.state_hash, revision=state.revision)
-        self._records = Memtable(records, checksums)
+        indexes = indexes or StateIndexes.read(records)
+        self._records = Memtable(records, indexes.checksums)
         self.applied_index = state.applied_index
         self.applied_term = state.applied_term
         inventory = ShardUsage.load(records)
@@ -104,7 +100,7 @@ class StateMachine:
         """The shard's slots, its phase and the state of its splits. Only applied entries may change it."""
         self.shard = self.ownership.shard
         self._configuration = StoredConfiguration.load(records)
-        self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage)
+        self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage, indexes)
         self._keys.clock_ms = state.clock_ms
         self._subscribers: list[ChangeSubscriber] = []
         self._sessions = SessionTable.load(records, self.shard, state.session_number)
@@ -131,7 +127,8 @@ class StateMachine:
                 f"the state at index {state.applied_index} does not add up: records, hash, sessions and their hash are "
                 f"{found}, and {stored} were stored; this replica rebuilds from checkpoint and log, or from its peers"
             )
-        self.extend_fingerprints()
+        if indexes.count != state.record_count:
+            raise Corruption(f"the live state holds {indexes.count} keys, and {state.record_count} were written")
 
     @staticmethod
     def create(
@@ -414,41 +411,6 @@ class StateMachine:
     def _position(self) -> FlushedPosition:
         """Returns the applied index, term and Raft configuration, which a flush that begins now would store."""
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
-
-    # --- Detection of damage ------------------------------------------------------------------------------------------
-
-    @property
-    def checks_all_misses(self) -> bool:
-        """Whether the fingerprints of all keys are known, so that a read can tell an absent key from one that a damaged
-        store has lost. After a load, this is false until `extend_fingerprints` has covered all keys.
-        """
-        return self._keys.fingerprints.complete
-
-    def extend_fingerprints(self) -> None:
-        """Adds the next `FINGERPRINTS_AT_ONCE` stored keys to the fingerprints, by which reads detect that the store
-        has lost a key. It takes about 1 ms.
-
-        Raises: `Corruption` if the store has fewer or more keys than were written.
-        """
-        assert not self._halted, f"fingerprints after an entry past {self.applied_index} was half applied"
-        self._keys.fingerprints.extend(FINGERPRINTS_AT_ONCE)
-        if self._keys.fingerprints.complete and len(self._keys.fingerprints) != self.record_count:
-            raise Corruption(
-                f"the live state holds {len(self._keys.fingerprints)} keys, and {self.record_count} were written; this replica "
-                "rebuilds from checkpoint and log, or from its peers"
-            )
-
-    @property
-    def checks_all_versions(self) -> bool:
-        """Whether the checksums of all records are known, so that a read detects any outdated version that the store
-        returns. After a load, this is false until `extend_checksums` has covered all records.
-        """
-        return self._records.checksums.complete
-
-    def extend_checksums(self) -> None:
-        """Notes the checksums of the next few loaded records in memory. Raises: `Corruption`, `UnsupportedVersion`."""
-        records = self._records
-        records.checksums.extend(records.stored, records.is_buffered)
 
     # --- Read ---
 

@@ -81,9 +81,9 @@ class LiveStateCheck:
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
-        """Raises `Corruption` if the expiry index is complete, and lacks this record's TTL or lists it wrongly."""
+        """Raises `Corruption` if the expiry index lacks this record's TTL or lists it wrongly."""
         index, expiry_ms = self._table.expiries, expiry_of(record)
-        if expiry_ms and index.complete:
+        if expiry_ms:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
             leased_ms = expiry_ms if lease_of(record) else None
             if not index.of(namespace).has(expiry_ms, key) or index.leased.get((namespace, key)) != leased_ms:
@@ -94,9 +94,6 @@ class LiveStateCheck:
         table = self._table
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
             raise Corruption("the key counts of the namespaces differ from the live state's")
-        if table.expiries.complete:
-            for namespace, used in table.usage.items():
-                if (indexed := table.expiries.count(namespace)) != used.expiring:
-                    raise Corruption(
-                        f"the expiry index has {indexed} keys of namespace {namespace}, not {used.expiring}"
-                    )
+        for namespace, used in table.usage.items():
+            if (indexed := table.expiries.count(namespace)) != used.expiring:
+                raise Corruption(f"the expiry index has {indexed} keys of namespace {namespace}, not {used.expiring}")

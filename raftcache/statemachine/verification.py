@@ -7,6 +7,7 @@ number of keys. It finds a flipped bit in any record, and records that are missi
 The scan does not stop at a damaged record, but reports it as a problem. Only errors of the store itself are raised.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raftcache.errors import Corruption, UnsupportedVersion
@@ -21,17 +22,22 @@ from raftcache.statemachine.model.layout import (
     slot_of_record,
     unseal,
     verify_record,
+    without_value,
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import META_KEYS, AppliedState, ShardUsage, SlotOwnership, StoredConfiguration
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from raftcache.statemachine.tables.usage import NamespaceUsage
 
 PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""
 PROBLEMS_SHOWN = 3
 """How many problems a verification error lists. The first few show the kind of damage."""
+
+IndexRecords = Callable[[list[tuple[bytes, bytes]]], None]
+"""A callback that receives the verified records of all keys in steps, as `StateIndexes.add` takes them."""
 
 
 @dataclass(slots=True)
@@ -58,21 +64,22 @@ class VerificationReport:
             self.problems.append(problem)
 
 
-def require_intact(records: Records) -> None:
+def require_intact(records: Records, index: IndexRecords | None = None) -> None:
     """Checks every record of a flushed state as `verify` does. Raises: `Corruption`, which lists the first problems."""
-    problems = verify(records).problems
+    problems = verify(records, index).problems
     if problems:
         rest = len(problems) - PROBLEMS_SHOWN
         raise Corruption("; ".join(problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
 
 
-def verify(records: Records) -> VerificationReport:
+def verify(records: Records, index: IndexRecords | None = None) -> VerificationReport:
     """Checks every record of a flushed state. Damaged content is reported and never raised."""
     found = VerificationReport()
     actual = StateHash()
     usage: dict[int, NamespaceUsage] = {}
     prefix, used = b"", NamespaceUsage()
     revision_max = 0
+    step: list[tuple[bytes, bytes]] = []
     for key, record in records.scan(b"", None):
         try:
             if key.startswith(TABLE_DATA):
@@ -81,12 +88,19 @@ def verify(records: Records) -> VerificationReport:
                 if not prefix or not key.startswith(prefix):
                     prefix, used = key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(key), NamespaceUsage())
                 used.add(key, record)
+                if index is not None:
+                    step.append((key, without_value(record)))
+                    if len(step) == STEP_RECORDS:
+                        index(step)
+                        step = []
             elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
                 unseal(key, record)
             else:
                 found.add(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
         except (Corruption, UnsupportedVersion) as error:
             found.add(error.message)
+    if index is not None and step:
+        index(step)
     found.record_count = actual.record_count()
     found.state_hash = actual.total()
     try:

@@ -133,6 +133,7 @@ from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
@@ -361,10 +362,11 @@ def root_read_after_the_sync(patch: Patches) -> None:
 @_bug("a state is served before it is verified", "a hidden key reads as absent", "checkpoints")
 def served_before_verification(patch: Patches) -> None:
     def open_at_once(self: StateStore) -> Records | None:
-        self._verified = True
+        self._on_verified(StateIndexes())
         return original(self)  # type: ignore[no-any-return]
 
     original = patch.set(StateStore, "open", open_at_once)
+    patch.set(StateStore, "take_indexes", lambda self: None)
 
 
 @_bug("the log is compacted when a checkpoint is begun", "its manifest is not durable yet", "checkpoints")

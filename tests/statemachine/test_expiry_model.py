@@ -9,7 +9,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes.expiry import EXTEND_RECORDS
 from raftcache.statemachine.operations import (
     Append,
     AppendResult,
@@ -34,6 +33,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.scan import SKIPPED_KEYS_MAX
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
 
 DAY_AHEAD_MS = 1_800_000_000_000
@@ -178,8 +178,6 @@ class Expiring(RuleBasedStateMachine):
     def restart(self) -> None:
         self.shard.assert_verified()
         self.shard.reload()
-        while not self.shard.machine.expiries.complete:
-            self.shard.machine.expiries.extend()
 
     @invariant()
     def reads_find_the_model(self) -> None:
@@ -194,16 +192,13 @@ TestExpiring = Expiring.TestCase
 TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
 
 
-def test_expiry_index_misses_no_write_while_it_is_rebuilt() -> None:
-    """Writes before and behind the cursor of an expiry index that is being rebuilt all end up in it."""
-    shard, keys = Shard(), [b"%05d" % number for number in range(2 * EXTEND_RECORDS)]
+def test_expiry_index_is_complete_after_a_load() -> None:
+    """The loaded keys and the later writes are in one order."""
+    shard, keys = Shard(), [b"%05d" % number for number in range(2 * STEP_RECORDS)]
     shard.run(PutMany(keys, keys, 100))
     shard.reload()
     index = shard.machine.expiries
-    index.extend()
-    assert not index.complete
     shard.run(Delete(keys[0]), Put(keys[-1], b""), Touch(keys[1], 5), Touch(keys[-2], 6))
-    index.extend()
     assert [keys[1], keys[-2], *keys[2:-2]] == index.of(0).first(100, len(keys))
 
 

@@ -76,8 +76,6 @@ def split(parent: LeasingShard, at: int = MIDDLE, *, restart: bool = True) -> tu
         shard.assert_verified()
         if restart:
             shard.reload()
-            while not shard.machine.expiries.complete:
-                shard.machine.expiries.extend()
     return lower, upper
 
 

@@ -159,18 +159,15 @@ def test_expired_lease_ends_before_the_next_of_many_puts() -> None:
 
 
 def test_key_of_a_lease_keeps_its_own_expiry_over_a_restart() -> None:
-    """The lease lists the key up to the same millisecond, before and after the expiry index is rebuilt."""
+    """The lease lists the key up to the same millisecond, by the rebuilt expiry index."""
     shard = Shard()
     granted = shard.one(GrantLease(KEYS[0], 1_000))
     assert isinstance(granted, LeaseResult)
     shard.one(Put(KEYS[0], b"", lease=granted.lease, ttl_ms=100))
     shard.reload()
     machine = shard.machine
-    for _ in range(2):
-        listed = [machine.read(GetLease(granted.lease), slot_of(KEYS[0]), now_ms=now_ms) for now_ms in (99, 100)]
-        assert [1, 0] == [len(each.keys) for each in listed if isinstance(each, LeaseResult)]
-        while not machine.expiries.complete:
-            machine.expiries.extend()
+    listed = [machine.read(GetLease(granted.lease), slot_of(KEYS[0]), now_ms=now_ms) for now_ms in (99, 100)]
+    assert [1, 0] == [len(each.keys) for each in listed if isinstance(each, LeaseResult)]
 
 
 def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:

@@ -206,10 +206,11 @@ def _shard_findings(
     for replica in shard.replicas:
         if (report := reports.get(replica.replica)) is None:
             continue
+        verifying = f"{report.verified_percent} % done; it cannot lead or serve yet" if report.verifying else ""
         for why, code, state in (
             (report.stopped, "replica_stopped", "stopped"),
             (report.log_incomplete, "log_incomplete", "has an incomplete log"),
-            ("it cannot lead or serve yet" if report.verifying else "", "replica_verifying", "is verifying its state"),
+            (verifying, "replica_verifying", "is verifying its state"),
             (snapshot if report.state_lost else "", "state_lost", "has lost its state"),
             ("it is applying its log" if report.replaying else "", "replica_behind", "is behind"),
         ):

@@ -66,6 +66,10 @@ class MemoryMonitor:
             self._read_cgroups()
         return max(0, self._own_bytes_max - self.own_bytes())
 
+    def has_spare(self) -> bool:
+        """Returns whether optional work may take more memory, and still causes no eviction or refused write."""
+        return self.free_bytes() > 2 * memory_reserve(self.limit_bytes)
+
     def _read(self, path: Path) -> str:
         """Returns a file's text, or its last known text if it cannot be read now. File descriptors tend to run out
         together with memory.

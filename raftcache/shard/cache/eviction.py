@@ -192,8 +192,6 @@ class Evictor:
             progress.in_flight = True
             evict = Evict(progress.term, keys, namespace, table.revision)
             self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
-        elif behind and not table.expiries.complete:
-            self._ready_queue.next_turn[replica.replica_id] = replica
         return behind
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
@@ -213,14 +211,9 @@ class Evictor:
 def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
     """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
     considered)`. `urgent` lifts the limit `LEARNED_PER_VICTIM`, which applies while the eviction order is warming up.
-
-    Raises: `Corruption` or `StateLost` if the state is damaged.
     """
-    if not table.expiries.complete:
-        # Build the index faster than the ticks alone do, because writes may be waiting.
-        table.expiries.extend()
     if table.namespaces.evicting[namespace] is Eviction.TTL:
-        return table.expiries.evictable(namespace, UNLIMITED, most), table.expiries.complete
+        return table.expiries.evictable(namespace, UNLIMITED, most), True
     keys = table.expiries.evictable(namespace, table.clock_ms, most)
     policy = table.eviction_policies.get(namespace)
     if policy is None:

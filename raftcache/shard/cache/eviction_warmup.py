@@ -1,10 +1,12 @@
 """Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot, a split
-or a change of policy, it lacks the keys that are already stored. It gets them from two sources:
+Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a split or a change of
+policy, it lacks the keys that are already stored. It gets them from two sources:
 
     1. a replica whose order is complete      order and use counts,  the next victims first
     2. the stored records                     all remaining keys, by the time of their last write
+
+After a restart or a snapshot, the verification has supplied the keys (`LoadedKeys`), and no record is read.
 
 Rules of this file:
 - an order is created only when its replica has caught up, because replayed entries would look like recent use;
@@ -30,7 +32,8 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
-from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, S3FifoPolicy
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys, S3FifoPolicy
+from raftcache.statemachine.indexes.key_queues import NO_HANDLE
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -110,12 +113,14 @@ class EvictionWarmup:
             for number, eviction in namespaces.evicting.items()
             if eviction in _POLICY_CLASSES
         }
-        for number in [number for number, policy in policies.items() if type(policy) is not wanted.get(number)]:
-            del policies[number]
+        for number, policy in list(policies.items()):
+            if number not in wanted or type(policy) not in (wanted[number], LoadedKeys):
+                del policies[number]
+        is_caught_up = replica.is_clock_synced or replica.staleness.caught_up_ns is not None
         for number, kind in wanted.items():
-            is_caught_up = replica.is_clock_synced or replica.staleness.caught_up_ns is not None
-            if number not in policies and is_caught_up and replica.is_open:
-                policies[number] = kind()
+            present = policies.get(number)
+            if type(present) is not kind and is_caught_up and replica.is_open:
+                policies[number] = kind(None if present is None else present.queues)
                 self._begin(replica, table, number)
 
     # --- Warming up ---------------------------------------------------------------------------------------------------
@@ -227,6 +232,10 @@ def _add_received(task: WarmupTask) -> None:
     policy, size = task.policy, 0
     while task.received and size < STEP_BYTES:
         key, score = task.received.popleft()
+        if policy.is_loaded:
+            if policy.queues.handle_of(key) != NO_HANDLE:
+                policy.add_from_peer(key, score)
+            continue
         entry = task.table.get_by_stored_key(key, task.namespace)
         if entry is not None and not entry.lease:
             size += len(entry.key) + len(entry.value)
@@ -238,7 +247,7 @@ def _add_stored(task: WarmupTask) -> None:
     Raises: `Corruption`, `StateLost`.
     """
     policy, namespace, size = task.policy, task.namespace, 0
-    if policy.queues.count < task.table.namespaces.usage(namespace).keys:
+    if not policy.is_loaded and policy.queues.count < task.table.namespaces.usage(namespace).keys:
         records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))
         for count, (record_key, record) in enumerate(records):
             key, entry = record_key[DATA_PREFIX_BYTES:], decode_record(record_key, record)

@@ -262,14 +262,16 @@ class ReplicaLifecycle:
         state.report_damage_to(partial(self._on_damage, shard))
         try:
             records, checkpoint = state.open(), state.newest()
-            if records is None or checkpoint is None:
+            if checkpoint is None or (records is None and not state.is_verified):
                 return None
-            machine = StateMachine(records, self._env.settings.limits)
+            limits = self._env.settings.limits
+            machine = None if records is None else StateMachine(records, limits, state.take_indexes())
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
             state.close()
             return None
-        log.set_snapshot(checkpoint)
+        if machine is not None:
+            log.set_snapshot(checkpoint)
         if log.term(checkpoint.index) != checkpoint.term and checkpoint.index > log.start_index:
             # A crash came between installing a snapshot and recording it in the log, or damage has cut the log below
             # the checkpoint. Restart the log there, which only a verified state justifies. (If the checkpoint is
@@ -411,6 +413,11 @@ class ReplicaLifecycle:
         except (StateLost, SyncFailed) as error:
             # Reopening goes back to whichever database the manifest names, or ends the process after a failed sync.
             self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=error.message)
+        self._reopen_soon(replica)
+
+    def restart(self, replica: Replica, reason: str) -> None:
+        """Stops an intact replica, and soon opens it again from its checkpoint and log."""
+        self._stop_for_rebuild(replica, reason)
         self._reopen_soon(replica)
 
     def _stop_for_rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:

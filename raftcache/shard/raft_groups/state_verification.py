@@ -18,6 +18,8 @@ from raftcache.shard.replica.replica import Replica
 
 VERIFICATIONS_MAX: Final = 4
 """The most checkpoints that a node verifies at a time. Each takes a core, and reads from the same disk."""
+WORKER_BYTES: Final = 128 << 20
+"""The free memory that each concurrent verification needs, for its process, a shard's sessions and its reads."""
 RETRY_TICKS: Final = 20
 """The ticks (2 s) before a verification that could not run, for example for lack of memory, is tried again."""
 
@@ -33,8 +35,7 @@ class VerificationQueue:
         self._waiting: deque[Replica] = deque()
         self._failed: list[Replica] = []
         """The replicas whose verification could not run. They are queued again after `RETRY_TICKS`."""
-        self._free_workers = max(1, min(VERIFICATIONS_MAX, env.cores - 1))
-        """How many more verifications may run at the same time."""
+        self._running = 0
 
     def add(self, replica: Replica) -> None:
         """Queues the verification of the replica's checkpoint, and starts it if few others are running."""
@@ -56,15 +57,21 @@ class VerificationQueue:
 
     def _start_next(self) -> None:
         """Starts the verifications that have waited longest, up to the limit on concurrent ones."""
-        while self._free_workers and self._waiting:
+        free_bytes = self._env.memory_free()
+        workers = max(1, min(VERIFICATIONS_MAX, self._env.cores - 1, free_bytes // WORKER_BYTES))
+        # A file is loaded in advance only if it stays cached beside its indexes, which can take twice its size.
+        cache_bytes = free_bytes // workers // 4
+        while self._running < workers and self._waiting:
             replica = self._waiting.popleft()
             if self._is_waiting(replica):
-                self._free_workers -= 1
-                replica.state.begin_verification(partial(self._on_ended, replica, self._env.clock.monotonic_ns()))
+                self._running += 1
+                replica.state.begin_verification(
+                    partial(self._on_ended, replica, self._env.clock.monotonic_ns()), cache_bytes
+                )
 
     def _on_ended(self, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
         """Reports how the verification of a replica's checkpoint, which began at `began_ns`, has ended."""
-        self._free_workers += 1
+        self._running -= 1
         if self._is_waiting(replica):
             if error is None:
                 seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)

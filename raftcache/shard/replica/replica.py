@@ -240,8 +240,7 @@ class Replica:
             or self.unapplied
         ):
             return False
-        indexed = machine.checks_all_misses and machine.checks_all_versions and machine.expiries.complete
-        loaded = self.space.free_bytes > 0 and indexed
+        loaded = self.space.free_bytes > 0
         return loaded and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
 
     # --- Requests -----------------------------------------------------------------------------------------------------

@@ -1,5 +1,4 @@
-"""Writes the memtables of a node's replicas to LMDB in short slices, builds their in-memory indexes, and watches their
-free space.
+"""Writes the memtables of a node's replicas to LMDB in short slices, and watches their free space.
 
     apply ──► memtable ──too much memory, or a checkpoint is due──► frozen ──slices, with I/O in between──► LMDB
 
@@ -31,18 +30,6 @@ also checked after a memtable is written.
 RECOUNT_EVERY_TICKS = 50
 """The ticks between two recounts of the total size of all memtables; other ticks skip quiesced replicas. A recount
 corrects the running total, which drifts when a replica's state is replaced or removed.
-"""
-FINGERPRINTS_PER_TICK = 2
-"""How many steps of rebuilding the key fingerprints run per tick, after a replica's state is loaded. A step takes about
-a millisecond. At this rate, a million keys take 13 s.
-"""
-EXPIRIES_PER_TICK = 4
-"""How many steps of rebuilding the expiry index run per tick, after a replica's state is loaded. A step takes about a
-millisecond. At this rate, indexing a million keys takes 50 s.
-"""
-CHECKSUMS_NS_PER_TICK = 5_000_000
-"""The time per tick that is spent reading the records' checksums into memory, after a replica's state is loaded. The
-budget is a time rather than a number of steps, because a step may have to wait for the disk.
 """
 STATE_FULL_PERCENT = 90
 """Writes stop when a state takes this percentage of `storage.shard_bytes_max`. The rest is for accepted writes
@@ -107,11 +94,7 @@ class Flusher:
         self._scheduled = False
 
     def tick(self) -> None:
-        """Checks the free space of each replica's state, continues building its in-memory indexes, and continues
-        writing memtables. A call takes a few milliseconds at most, however many shards there are.
-        """
-        fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
-        checksums_left_ns, now_ns = CHECKSUMS_NS_PER_TICK, self._env.clock.monotonic_ns
+        """Checks the free space of each replica's state, and continues writing memtables."""
         unstored_bytes = 0
         replicas = self._replicas if self._timers.is_due(RECOUNT_EVERY_TICKS) else self._active
         whole = len(replicas) == len(self._replicas)
@@ -123,16 +106,6 @@ class Flusher:
             try:
                 if self._timers.is_due(CHECK_SPACE_EVERY_TICKS) and not replica.is_quiesced:
                     self._check_space(replica)
-                if fingerprints_left and not machine.checks_all_misses:
-                    fingerprints_left -= 1
-                    machine.extend_fingerprints()
-                while expiries_left and not machine.expiries.complete:
-                    expiries_left -= 1
-                    machine.expiries.extend()
-                while checksums_left_ns > 0 and not machine.checks_all_versions:
-                    began_ns = now_ns()
-                    machine.extend_checksums()
-                    checksums_left_ns -= now_ns() - began_ns
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         if whole:

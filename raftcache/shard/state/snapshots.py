@@ -116,19 +116,23 @@ class SnapshotTransfers:
 
     def install(self, replica: Replica, ready: Ready) -> None:
         """Makes the received snapshot in `ready` the replica's live state. It is durable when this returns, and the
-        next sync records it in the log.
+        next sync records it in the log. A replica that had no memory for the snapshot's indexes is restarted instead.
         """
         snapshot = ready.snapshot
         assert snapshot is not None, "only called with a snapshot"
         replica.writes.fail_proposals(snapshot.index, "a snapshot replaced the log")
-        machine = StateMachine(replica.state.install(snapshot), self._env.settings.limits)
+        records = replica.state.install(snapshot)
+        self._observer.event("snapshot_installed", shard=replica.shard, index=snapshot.index)
+        if records is None:
+            self._lifecycle.restart(replica, "it builds the indexes of its snapshot")
+            return
+        machine = StateMachine(records, self._env.settings.limits, replica.state.take_indexes())
         assert machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )
         replica.replace_machine(machine)
         replica.clock.reset(machine.clock_ms, self._env.clock.monotonic_ns())
         replica.log.set_snapshot(snapshot)
-        self._observer.event("snapshot_installed", shard=replica.shard, index=snapshot.index)
 
     # --- Out -----------------------------------------------------------------------------------------------------------
 

@@ -1,31 +1,17 @@
 """The expiry index: a shard's keys with a TTL, soonest first. It tells the leader what to remove, and decides no state.
 
 The index lives in memory on every replica, and takes about 12 bytes plus the stored key for each key with a TTL. On
-disk it would cost each put two more records. After a state is loaded, `ExpiryIndex.extend` rebuilds it from the
-records, a few at a time. Until then expired keys are hidden as usual, and removed later.
+disk it would cost each put two more records.
 """
-
-from typing import Final
 
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
-from raftcache.statemachine.model.records import Records
-
-EXTEND_RECORDS: Final = 512
-EXTEND_BYTES: Final = 2 << 20
-"""The most bytes of records that one `extend` reads. Reading this much, or `EXTEND_RECORDS` records, takes about 1 ms.
-"""
 
 
 class ExpiryIndex:
     """A shard's keys with a TTL, by namespace and ordered by expiry. `KeyTable` updates it with every write."""
 
-    def __init__(self, records: Records, namespaces: list[int]) -> None:
-        """Creates an empty index, which `extend` fills from the `records` of `namespaces`, in that order."""
-        self._records = records
+    def __init__(self) -> None:
         self._orders: dict[int, ScoredKeySet] = {}
-        self._unindexed = [(namespace, data_prefix(namespace)) for namespace in namespaces]
-        """The namespaces that `extend` still has to read, each with the record key at which to continue."""
         self.leased: dict[tuple[int, bytes], int] = {}
         """The expiry, in shard time, of each `(namespace, key)` that has both a TTL and a lease."""
         self.added = 0
@@ -45,7 +31,7 @@ class ExpiryIndex:
         self._orders.pop(namespace, None)
 
     def count(self, namespace: int) -> int:
-        """Returns the number of indexed keys with a TTL in `namespace`."""
+        """Returns the number of keys with a TTL in `namespace`."""
         return self._orders[namespace].count if namespace in self._orders else 0
 
     def evictable(self, namespace: int, through_ms: int, most: int) -> list[bytes]:
@@ -61,26 +47,3 @@ class ExpiryIndex:
     def namespaces_due(self, now_ms: int) -> list[int]:
         """Returns the namespaces that have keys whose expiry is at or before the shard time `now_ms`."""
         return [namespace for namespace, order in self._orders.items() if order.first(now_ms, 1)]
-
-    @property
-    def complete(self) -> bool:
-        """Whether the index covers all stored keys. It is false while `extend` is still rebuilding it after a load."""
-        return not self._unindexed
-
-    def extend(self) -> None:
-        """Indexes the next few stored records. After a load, call it until `complete`. Raises: `Corruption`."""
-        namespace, begin = self._unindexed[0]
-        order, size = self.of(namespace), 0
-        for count, (record_key, record) in enumerate(self._records.scan(begin, data_prefix(namespace + 1))):
-            if count == EXTEND_RECORDS or size >= EXTEND_BYTES:
-                self._unindexed[0] = namespace, record_key
-                return
-            size += len(record)
-            entry = decode_record(record_key, record)
-            if entry.expiry_ms:
-                key = record_key[DATA_PREFIX_BYTES:]
-                if not order.has(entry.expiry_ms, key):
-                    order.add(entry.expiry_ms, key)
-                if entry.lease:
-                    self.leased[namespace, key] = entry.expiry_ms
-        del self._unindexed[0]

@@ -11,10 +11,7 @@ A lookup miss is true if the key's fingerprint is not in its block. Otherwise th
 with its fingerprints. If they agree, another key has the same fingerprint; if not, the store has lost a key. A scan is
 checked likewise: its keys, and the rest of its first and last block, must match the fingerprints.
 
-Rules of this file:
-- Only creating and deleting a key change anything here. Overwriting a key costs nothing.
-- After a load, `extend` fingerprints the existing keys a few thousand at a time, so a large state blocks nothing.
-  Misses of keys that it has not reached are trusted. At the end the owner compares the total with the stored key count.
+Only creating and deleting a key change anything here. Overwriting a key costs nothing.
 
 Cost: 4 to 7 bytes per key; 1 us per miss, 2 us per created or deleted key, 30 us per scan. One miss in 1,000 reads a
 block.
@@ -53,49 +50,24 @@ class Fingerprints:
     Keys here are record keys, with their table and namespace prefix.
     """
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: Records, starts: list[bytes], prints: list[str]) -> None:
+        """`starts` and `prints` are the `blocks_of` all keys in `records`. Both may be empty if there are no keys."""
         self._records = records
-        self._starts: list[bytes] = []
-        self._fingerprints: list[str] = []
-        self._end = TABLE_DATA
-        """How far `extend` has got: every key below this one has a fingerprint.
-
-        Invariant: `_starts` ascend from `TABLE_DATA`, and lie below this key.
-        """
+        self._starts = starts or [TABLE_DATA]
+        """Invariant: they ascend from `TABLE_DATA`."""
+        self._fingerprints = prints or [""]
         self._removed: dict[bytes, int] = {}
-        """How many keys were removed from each block since `forget_removals`, by the block's first key.
-
-        All keys without a fingerprint yet count as one block.
-        """
+        """How many keys were removed from each block since `forget_removals`, by the block's first key."""
         self.tombstone_run_max = 0
         """Estimates the longest run of adjacent tombstones in the memtable, as the most keys removed from one block
         since `forget_removals`. A long run can cause an early flush of the memtable.
         """
 
-    def __len__(self) -> int:
-        """Returns the number of fingerprints, in time linear in the number of blocks."""
-        return sum(map(len, self._fingerprints))
-
-    @property
-    def complete(self) -> bool:
-        """Whether `extend` has reached every stored key, so that every lookup miss can be checked."""
-        return self._end == KEYS_END
-
-    def extend(self, keys_max: int) -> None:
-        """Fingerprints up to `keys_max` more of the stored keys."""
-        assert not self.complete, "all keys are covered"
-        keys = self._records.keys(self._end, KEYS_END, keys_max)
-        begin, self._end = self._end, keys[-1] + b"\0" if len(keys) == keys_max else KEYS_END
-        starts, prints = _blocks(begin, keys)
-        self._starts += starts
-        self._fingerprints += prints
-
     def check_absent(self, key: bytes) -> None:
         """Confirms that `key`, which a lookup did not find, is absent. Raises: `Corruption` if the store hides it."""
-        if key < self._end:
-            at = bisect_right(self._starts, key) - 1
-            if chr(_digest(key) & 0xFFFF) in self._fingerprints[at] and key in self._read_block(at):
-                raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
+        at = bisect_right(self._starts, key) - 1
+        if chr(_digest(key) & 0xFFFF) in self._fingerprints[at] and key in self._read_block(at):
+            raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
 
     def check_range(self, lo: bytes, hi: bytes, found: list[bytes]) -> None:
         """Confirms that `found`, the result of a scan of `[lo, hi)`, has every key of that range in order.
@@ -104,7 +76,7 @@ class Fingerprints:
         """
         if found and (found != sorted(found) or found[0] < lo or found[-1] >= hi):
             raise _hidden_keys_error("a scan meets them in disorder")
-        hi = min(hi, self._end)
+        hi = min(hi, KEYS_END)
         if lo >= hi:
             return
         first, last = bisect_right(self._starts, lo) - 1, bisect_left(self._starts, hi) - 1
@@ -125,8 +97,6 @@ class Fingerprints:
 
     def add(self, key: bytes) -> None:
         """Fingerprints a key that is about to be created. Raises: `Corruption` if it exists, hidden by the store."""
-        if key >= self._end:
-            return
         at = bisect_right(self._starts, key) - 1
         prints, fingerprint = self._fingerprints[at], chr(_digest(key) & 0xFFFF)
         if fingerprint in prints or len(prints) >= BLOCK_KEYS_MAX:
@@ -134,15 +104,12 @@ class Fingerprints:
             if key in keys:
                 raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
             if len(keys) >= BLOCK_KEYS_MAX:
-                self._starts[at : at + 1], self._fingerprints[at : at + 1] = _blocks(self._starts[at], keys)
+                self._starts[at : at + 1], self._fingerprints[at : at + 1] = blocks_of(self._starts[at], keys)
                 at = bisect_right(self._starts, key) - 1
         self._fingerprints[at] += fingerprint
 
     def remove(self, key: bytes) -> None:
         """Removes the fingerprint of a key that is being deleted, and merges blocks that have become small."""
-        if key >= self._end:
-            self._count_removed(KEYS_END, 1)
-            return
         at = bisect_right(self._starts, key) - 1
         self._count_removed(self._starts[at], 1)
         prints = self._fingerprints[at] = self._fingerprints[at].replace(chr(_digest(key) & 0xFFFF), "", 1)
@@ -170,8 +137,7 @@ class Fingerprints:
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
         """Returns a nearly uniformly chosen stored key in `[lo, hi)`, or `lo` if it finds none.
 
-        `draw` is a large random number that decides the choice. Only keys that already have a fingerprint can be
-        chosen.
+        `draw` is a large random number that decides the choice.
 
         Raises: `Corruption`.
         """
@@ -199,7 +165,7 @@ class Fingerprints:
 
     def _end_of(self, at: int) -> bytes:
         """Returns the exclusive upper bound of the key range that block number `at` covers."""
-        return self._starts[at + 1] if at + 1 < len(self._starts) else self._end
+        return self._starts[at + 1] if at + 1 < len(self._starts) else KEYS_END
 
 
 def _fingerprints(keys: list[bytes]) -> str:
@@ -207,7 +173,7 @@ def _fingerprints(keys: list[bytes]) -> str:
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
-def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
+def blocks_of(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
     """Cuts the sorted `keys` into one or more blocks, of which the first begins at `start`. Returns the lower bounds of
     the blocks, and for each block a string with a 16-bit hash of every key.
     """

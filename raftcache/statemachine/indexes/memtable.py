@@ -136,10 +136,6 @@ class Memtable:
             self.checksums.check(key, record)
         return record
 
-    def is_buffered(self, key: bytes) -> bool:
-        """Returns whether a write or a tombstone of `key` is in memory, and hides what the store has."""
-        return key in self.active or key in self.frozen
-
     def prefetch(self, keys: list[bytes]) -> None:
         """Loads the recently buffered records of `keys` into the CPU cache, to speed up later lookups.
 

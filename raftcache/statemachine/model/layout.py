@@ -215,8 +215,7 @@ def verify_record(record_key: bytes, record: bytes) -> int:
     if len(record) >= RECORD_BYTES_MIN and record[0] == RECORD_VERSION and is_sealed(record_key, record):
         flags = record[1]
         if not flags or (flags in _LIFETIMES and len(record) >= RECORD_BYTES_MIN + _LIFETIMES[flags].size):
-            revision: int = _MOD_REVISION.unpack_from(record)[0]
-            return revision
+            return mod_revision_of(record)
     return decode_record(record_key, record).mod_revision
 
 
@@ -228,6 +227,17 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     if lifetime.expiry_ms or lifetime.lease:
         return HAS_LIFETIME, _LIFETIMES[HAS_LIFETIME].pack(lifetime.lease, lifetime.expiry_ms)
     return 0, b""
+
+
+def without_value(record: bytes) -> bytes:
+    """Returns a key's record cut down to the bytes that hold its head, lease, expiry and checksum."""
+    return record[: _EXPIRY_AT + 8] + record[-HASH_BYTES:]
+
+
+def mod_revision_of(record: bytes) -> int:
+    """Returns the revision of the last write of a verified record."""
+    revision: int = _MOD_REVISION.unpack_from(record)[0]
+    return revision
 
 
 def expiry_of(record: bytes) -> int:

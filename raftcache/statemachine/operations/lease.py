@@ -278,13 +278,9 @@ class ObserveLock(LeaseOperation):
 
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
-    """Returns whether a key that is attached to a live lease has expired by its own TTL. `key` is its stored key. The
-    key's record is read only while the expiry index is still being built, after a restart.
-    """
+    """Returns whether a key that is attached to a live lease has expired by its own TTL. `key` is its stored key."""
     expiry_ms = table.expiries.leased.get((namespace, key))
-    if expiry_ms is not None:
-        return table.has_passed(expiry_ms)
-    return not table.expiries.complete and table.is_expired(key, namespace)
+    return expiry_ms is not None and table.has_passed(expiry_ms)
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:

@@ -12,6 +12,7 @@
 - `namespace_table`: the namespaces of the shard, and which writes fit into their quotas.
 - `usage`: the keys and bytes that each namespace holds.
 - `meta`: the records that hold the applied index, the owned slots and the Raft configuration.
+- `state_indexes`: builds the in-memory indexes of a stored state while it is verified.
 - `state_hash`: the hash over all keys that replicas compare.
 
 Every log entry carries the shard time of its proposal, and a record carries the shard time at which its key expires. A

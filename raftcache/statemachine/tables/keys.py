@@ -22,8 +22,6 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
-from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
-from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
@@ -87,6 +85,7 @@ from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.state_hash import StateHash
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.tables.usage import NamespaceUsage
 
 RECORD_WORK_BYTES: Final = 1 << 10
@@ -117,11 +116,16 @@ class KeyTable:
     """
 
     def __init__(
-        self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, NamespaceUsage]
+        self,
+        records: Memtable,
+        hashes: StateHash,
+        revision: Revision,
+        usage: dict[int, NamespaceUsage],
+        indexes: StateIndexes,
     ) -> None:
         self.records = records
         self.hashes = hashes
-        self.fingerprints = Fingerprints(records)
+        self.fingerprints = Fingerprints(records, indexes.block_starts, indexes.fingerprints)
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
@@ -132,11 +136,10 @@ class KeyTable:
         """The keys and bytes that each namespace holds, by namespace number."""
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
-        with_ttl = [namespace for namespace, used in usage.items() if used.expiring]
-        self.expiries = ExpiryIndex(records, sorted(with_ttl, key=lambda namespace: namespace != LEASES))
+        self.expiries = indexes.expiries
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
-        self.eviction_policies: dict[int, EvictionPolicy] = {}
+        self.eviction_policies = indexes.eviction_policies
         """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
         self.evicted: dict[int, int] = {}
         """The number of keys evicted from each namespace since the node last collected these counts for its metrics."""

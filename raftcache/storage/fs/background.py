@@ -7,7 +7,8 @@ After `BackgroundTask.cancel` returns, the function has ended and its continuati
 The simulator runs the function at once, and posts the continuation for later.
 
 Rules of this file:
-- A task function must not touch anything that belongs to the event loop. Its continuation may.
+- A task function must not touch anything that belongs to the event loop. Its continuation may, and so may a step that
+  it passes to `BackgroundTask.call_on_loop`.
 - An exception that leaves a task function is a bug. It is raised again on the event loop, where it stops the replica.
 """
 
@@ -20,6 +21,9 @@ Post = Callable[[Callable[[], None]], object]
 
 Continuation = Callable[[], None]
 """A callback that runs on the event loop after a background task has ended."""
+
+POSTED_STEPS_MAX = 2
+"""The most steps of one task that wait for the event loop. With two, the task prepares one while the other runs."""
 
 
 class TaskCancelled(Exception):
@@ -35,6 +39,9 @@ class BackgroundTask:
     def __init__(self) -> None:
         self._cancelled = threading.Event()
         self._ended = threading.Event()
+        self._loop_thread = threading.get_ident()
+        self._post: Post | None = None
+        self._free_steps = threading.Semaphore(POSTED_STEPS_MAX)
         self.delivered = False
         """Whether the task's continuation has started to run. Only the event loop may read it."""
 
@@ -50,6 +57,26 @@ class BackgroundTask:
         if self._cancelled.wait(seconds):
             raise TaskCancelled
 
+    def call_on_loop(self, step: Callable[[], None]) -> None:
+        """Has the event loop run `step`, before later steps and the continuation. It blocks while the loop is behind.
+
+        It is for computing in this process. A thread would make the loop wait for the GIL after each system call.
+
+        Raises: `TaskCancelled`.
+        """
+
+        def run() -> None:
+            self._free_steps.release()
+            if not self._cancelled.is_set():
+                step()
+
+        self._free_steps.acquire()
+        self.check()
+        if self._post is None or threading.get_ident() == self._loop_thread:
+            run()
+        else:
+            self._post(run)
+
     def wait(self) -> None:
         """Blocks until the task's work has ended. Only another background task may call it."""
         self._ended.wait()
@@ -61,11 +88,13 @@ class BackgroundTask:
         Returns False if it is too late, because the continuation has already run.
         """
         self._cancelled.set()
+        self._free_steps.release()
         self._ended.wait()
         return not self.delivered
 
     def run(self, work: "TaskFunction", post: Post) -> None:
         """Runs `work` in the calling thread, and posts its continuation or its exception to the event loop."""
+        self._post = post
         failure: BaseException | None = None
         continuation: Continuation | None = None
         try:

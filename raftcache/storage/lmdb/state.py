@@ -5,11 +5,14 @@ and that commit's meta page is all that is needed to return to it.
 """
 
 import os
+from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
-from raftcache.errors import Corruption, Unavailable
+from raftcache.errors import Corruption, Unavailable, UnsupportedVersion
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask, Post, ThreadRunner
 from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
@@ -121,7 +124,14 @@ class SubprocessVerifier:
         # The free pages are not read, but each is counted.
         return meta.used_bytes + meta.page_count * 64 <= QUICK_BYTES_MAX
 
-    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+    def verify(
+        self,
+        path: str,
+        root: bytes | None,
+        task: BackgroundTask,
+        indexes: StateIndexes | None = None,
+        cache_bytes: int = 0,
+    ) -> Checkpoint:
         """Verifies the commit `root` of the file at `path`. Cancelling `task` kills the child process.
 
         Raises: `Corruption`; `Unavailable` if the check could not run.
@@ -129,26 +139,44 @@ class SubprocessVerifier:
         try:
             with closing(CommitReader(path, root)) as reader:
                 root = reader.meta.root
+                if indexes is not None:
+                    indexes.begin(reader)
                 if self.is_quick(root):
-                    require_intact(reader)
+                    require_intact(
+                        reader, None if indexes is None else lambda step: task.call_on_loop(partial(indexes.add, step))
+                    )
                 else:
-                    _verify_in_child(path, root, task)
+                    _verify_in_child(path, root, task, indexes, cache_bytes)
                 return Checkpoint.of(reader, format=FORMAT, root=root)
+        except UnsupportedVersion as error:
+            raise Corruption(error.message) from error
         except OSError as error:
             raise Unavailable(f"{path} could not be verified: {error}") from error
 
 
-def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> None:
+def _verify_in_child(
+    path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes | None, cache_bytes: int
+) -> None:
     """Verifies the commit `root` of the LMDB file at `path` in a child process, and waits for the verdict.
 
     Raises: `Corruption` if the commit is damaged; `OSError` if the child gives no verdict; `TaskCancelled`.
     """
-    verdict = b""
-    with closing(ChildProcess(verify_checkpoint.__name__, os.path.abspath(path), root.hex())) as child:
-        while not verdict.endswith(b"\n"):
-            task.check()
-            verdict += child.read(CHANNEL_BYTES, timeout_ms=POLL_MS)
+    arguments = os.path.abspath(path), root.hex(), str(cache_bytes), str(int(indexes is not None))
+    with closing(ChildProcess(verify_checkpoint.__name__, *arguments)) as child:
+        lines = _lines_of(child, task)
+        while (line := next(lines)).startswith(b"[") and indexes is not None:
+            task.call_on_loop(partial(indexes.add, verify_checkpoint.RECORDS.decode(line)))
+    verdict = line + b"\n"
     if verdict.startswith(verify_checkpoint.DAMAGED):
         raise Corruption(verdict.removeprefix(verify_checkpoint.DAMAGED).decode(errors="replace").strip())
     if verdict != verify_checkpoint.INTACT:
         raise ChildProcessError(f"the child process sent {verdict[:100]!r} instead of a verdict")
+
+
+def _lines_of(child: ChildProcess, task: BackgroundTask) -> Iterator[bytes]:
+    """Yields the lines on the channel of `child`. Raises: `OSError` when it has ended; `TaskCancelled`."""
+    rest = b""
+    while True:
+        task.check()
+        *lines, rest = (rest + child.read(CHANNEL_BYTES, timeout_ms=POLL_MS)).split(b"\n")
+        yield from lines

@@ -1,36 +1,38 @@
 """The child process that verifies one commit of an LMDB file.
 
-Its arguments are the file and the commit's meta page in hexadecimal. Its verdict is one line on its channel: `INTACT`,
-or `DAMAGED` and a description. Its imports stay few, so that it starts quickly.
+Its arguments are the file, the commit's meta page in hexadecimal, the bytes of page cache that it may fill, and 1 if the
+parent builds indexes. In that case it sends a line of `RECORDS` for each step, and keeps nothing of them. Its last line
+is its verdict: `INTACT`, or `DAMAGED` and a description. Its imports stay few, so that it starts quickly.
 """
 
 import os
 import sys
 from contextlib import closing, suppress
 
+import msgspec
+
 from raftcache.errors import Corruption
-from raftcache.statemachine.verification import require_intact
+from raftcache.statemachine.verification import IndexRecords, require_intact
 from raftcache.storage.fs.child_process import open_channel
-from raftcache.storage.lmdb.pages import CommitReader
+from raftcache.storage.lmdb.pages import REQUEST_BYTES, CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
-REQUEST_BYTES = 128 << 10
-"""The size of one readahead request. With its default settings, Linux may cut a larger request short."""
+RECORDS = msgspec.json.Decoder(list[tuple[bytes, bytes]])
 IN_FLIGHT_BYTES = 2 << 20
 """The most bytes that are requested from the disk at once. It bounds how long a log sync waits for these reads."""
 
 
-def verdict_on(path: str, root: bytes) -> bytes:
+def verdict_on(path: str, root: bytes, cache_bytes: int, index: IndexRecords | None = None) -> bytes:
     """Verifies the LMDB commit whose meta page is `root`, in the file at `path`. Returns `INTACT`, or `DAMAGED`
     followed by a description.
     """
     try:
         with closing(CommitReader(path, root)) as reader:
             size = reader.meta.page_count * reader.meta.page_bytes
-            if 2 * size <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
+            if size <= cache_bytes:
                 load_into_page_cache(path, size)
-            require_intact(reader)
+            require_intact(reader, index)
     except Corruption as damage:
         return DAMAGED + damage.message.encode(errors="replace") + b"\n"
     return INTACT
@@ -53,4 +55,9 @@ def load_into_page_cache(path: str, size: int) -> None:
 
 if __name__ == "__main__":
     with open_channel() as channel:
-        channel.write(verdict_on(sys.argv[1], bytes.fromhex(sys.argv[2])))
+
+        def send(records: list[tuple[bytes, bytes]]) -> None:
+            channel.write(msgspec.json.encode(records) + b"\n")
+
+        path, root, cache_bytes, indexed = sys.argv[1:]
+        channel.write(verdict_on(path, bytes.fromhex(root), int(cache_bytes), send if int(indexed) else None))

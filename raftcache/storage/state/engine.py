@@ -12,6 +12,7 @@ from typing import ClassVar, Protocol
 
 from raftcache.errors import RaftCacheError
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.state.manifest import Checkpoint
@@ -52,10 +53,19 @@ class RetainedCommit(Protocol):
 class StateVerifier(Protocol):
     """Checks a commit in a database file, and never writes to it. Even a badly damaged file cannot crash the node."""
 
-    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+    def verify(
+        self,
+        path: str,
+        root: bytes | None,
+        task: BackgroundTask,
+        indexes: StateIndexes | None = None,
+        cache_bytes: int = 0,
+    ) -> Checkpoint:
         """Checks every page, record, count and hash of the commit `root` in the file at `path`, and describes it.
 
         A `root` of None means the newest commit in the file. The call blocks until it ends or `task` is cancelled.
+        The same pass fills `indexes`, which are complete when the task's continuation runs. A file of up to
+        `cache_bytes` may be loaded into the page cache as a whole.
 
         Raises: `Corruption` if the commit is damaged or missing; another `RaftCacheError` if the check could not run;
         `TaskCancelled`.

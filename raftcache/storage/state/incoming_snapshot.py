@@ -29,8 +29,8 @@ OnSnapshot = Callable[[SnapshotFile | RaftCacheError], None]
 the event loop. After a `SyncFailed` the process must exit.
 """
 CompleteSnapshot = Callable[[Callable[[BackgroundTask], Checkpoint], OnSnapshot], None]
-"""The function `complete(check, on_done)` that finishes a received snapshot. It runs `check` in the background to
-validate the file, and passes the file to `on_done`. After a failure it deletes the file and passes the error.
+"""The function `complete(seal, on_done)` that finishes a received snapshot. In the background it runs `seal`, which
+returns the state that the file must hold, and verifies the file. `on_done` receives the file or an error.
 """
 
 
@@ -91,11 +91,7 @@ class IncomingSnapshotFile:
         return True
 
     def finish(self, on_done: OnSnapshot) -> None:
-        """Syncs and checks the fully received snapshot in the background, and passes it to `on_done`.
-
-        The check reads the file back and compares its digest. That is enough, because the sender has verified every
-        record of these same bytes.
-        """
+        """Syncs and verifies the fully received snapshot in the background, and passes it to `on_done`."""
         try:
             self._check_open()
             header = self._parser.complete()
@@ -110,16 +106,15 @@ class IncomingSnapshotFile:
         self._open = False
         syncing = self._syncing
 
-        def check(task: BackgroundTask) -> Checkpoint:
+        def seal(task: BackgroundTask) -> Checkpoint:
             if syncing is not None:
                 syncing.wait()
             if self._sync_failures:
                 raise self._sync_failures[0]
             self._draft.seal()
-            self._draft.read_back(task)
             return header
 
-        self._complete(check, on_done)
+        self._complete(seal, on_done)
 
     def abandon(self) -> None:
         """Deletes what was received so far. It does nothing after `finish`, or if it was called before."""

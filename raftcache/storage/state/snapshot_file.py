@@ -13,13 +13,12 @@ Rules of this file:
 import errno
 import struct
 from collections.abc import Callable
-from contextlib import closing
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
-from raftcache.storage.fs.background import BackgroundTask
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.fs.mirrored import seal, unseal
-from raftcache.storage.state.digest import DIGEST_BLOCK_BYTES, BlockDigest
+from raftcache.storage.state.digest import BlockDigest
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint, fatal_on_error, sync_directory
 
 CHUNK_BYTES = 512 << 10
@@ -87,19 +86,6 @@ class SnapshotDraft:
         self.close()
         sync_directory(self._disk, self.directory)
 
-    def read_back(self, task: BackgroundTask) -> None:
-        """Reads the sealed file from the disk, and compares it with the digest of the bytes that were written.
-
-        Raises: `Corruption` if they differ; `OSError`; `TaskCancelled`.
-        """
-        found = BlockDigest()
-        with closing(self._disk.open(self.path)) as file:
-            while block := file.pread(DIGEST_BLOCK_BYTES, found.size):
-                task.check()
-                found.update(block)
-        if found.digest() != self.digest.digest():
-            raise Corruption(f"{self.path} reads back other bytes than were written; check the disk")
-
     def close(self) -> None:
         """Closes the file. Further calls do nothing."""
         self._file.close()
@@ -108,9 +94,17 @@ class SnapshotDraft:
 class SnapshotFile:
     """A complete, verified and synced snapshot in a temporary file, which can be sent or installed."""
 
-    def __init__(self, disk: Disk, draft: SnapshotDraft, checkpoint: Checkpoint, remove: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        draft: SnapshotDraft,
+        checkpoint: Checkpoint,
+        indexes: StateIndexes,
+        remove: Callable[[str], None],
+    ) -> None:
         """Wraps the sealed `draft`, which holds `checkpoint`. `remove` deletes a directory in the background."""
         self.checkpoint = checkpoint
+        self.indexes = indexes
         self.meta = checkpoint.meta
         self.directory = draft.directory
         self.size = draft.digest.size

@@ -10,6 +10,7 @@ from functools import partial
 from raftcache.config.settings import StorageSection
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.backup.state_copy import COPY_BYTES_PER_SECOND_MIN, BackupCopy
 from raftcache.storage.fs.background import (
     BackgroundTask,
@@ -35,6 +36,8 @@ class StateConfig:
     """
     free_bytes_min: int = StorageSection().disk_free_bytes_min
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
+    has_spare_memory: Callable[[], bool] = lambda: True
+    """Returns whether the indexes of a snapshot may take more memory, beside those of the state that it will replace."""
 
 
 class StateCopies:
@@ -49,6 +52,7 @@ class StateCopies:
         verifier: StateVerifier,
         tasks: StateTasks,
         config: StateConfig,
+        has_memory: Callable[[], bool],
     ) -> None:
         self._directory = directory
         self._disk = disk
@@ -56,6 +60,7 @@ class StateCopies:
         self._verifier = verifier
         self._tasks = tasks
         self._config = config
+        self._has_memory = has_memory
         self._copying = False
         self._drafts = 0
         """Counts the snapshot files created so far, to give each a unique name."""
@@ -91,15 +96,10 @@ class StateCopies:
             self._stream(retained, write, reserve, task)
             draft.seal()
 
-        def verify(task: BackgroundTask) -> Checkpoint:
-            found = self._verifier.verify(draft.path, None, task)
-            checkpoint.check_same_state(found)
-            return found
-
         def copied(error: RaftCacheError | None) -> None:
             self._copying = False
             if error is None:
-                self._complete(draft, verify, on_done)
+                self._complete(draft, lambda _: checkpoint, on_done)
             else:
                 self._discard(draft)
                 on_done(error)
@@ -170,13 +170,13 @@ class StateCopies:
         self.abandon_incoming()
         draft = self._new_draft(size, self._config.free_bytes_min)
 
-        def complete(check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
+        def complete(seal: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
             def done(result: SnapshotFile | RaftCacheError) -> None:
                 if isinstance(result, SnapshotFile):
                     self._received.append(result)
                 on_done(result)
 
-            self._complete(draft, check, done)
+            self._complete(draft, seal, done)
 
         self._incoming = IncomingSnapshotFile(
             draft,
@@ -235,16 +235,23 @@ class StateCopies:
             raise storage_error(error, action=f"a snapshot in {self._directory}") from error
 
     def _complete(
-        self, draft: SnapshotDraft, check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot
+        self, draft: SnapshotDraft, seal: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot
     ) -> None:
-        """Runs `check` on the written `draft` in the background, and passes the finished snapshot to `on_done`.
+        """Verifies and indexes `draft` in the background, after `seal` has returned the state that it must hold.
 
-        If the check fails, it deletes the draft and passes the error.
+        It passes the finished snapshot to `on_done`. After a failure it deletes the draft and passes the error.
         """
+        indexes = StateIndexes(self._has_memory)
+
+        def check(task: BackgroundTask) -> Checkpoint:
+            expected = seal(task)
+            found = self._verifier.verify(draft.path, None, task, indexes)
+            expected.check_same_state(found)
+            return found
 
         def done(result: Checkpoint | RaftCacheError) -> None:
             if isinstance(result, Checkpoint):
-                on_done(SnapshotFile(self._disk, draft, result, self._tasks.remove))
+                on_done(SnapshotFile(self._disk, draft, result, indexes, self._tasks.remove))
             else:
                 self._discard(draft)
                 on_done(result)

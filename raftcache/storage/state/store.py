@@ -32,6 +32,7 @@ from functools import partial
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.background import (
     BackgroundRunner,
     BackgroundTask,
@@ -88,7 +89,13 @@ class StateStore:
         self._tasks = StateTasks(directory, disk, background, post)
         self._writer = ManifestWriter(disk, directory)
         self.state_copies = StateCopies(
-            directory, disk=disk, live=live, verifier=verifier, tasks=self._tasks, config=config
+            directory,
+            disk=disk,
+            live=live,
+            verifier=verifier,
+            tasks=self._tasks,
+            config=config,
+            has_memory=lambda: not (self.is_open or self.needs_verification) or config.has_spare_memory(),
         )
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
@@ -99,6 +106,10 @@ class StateStore:
         """The retained commit that `_manifest` names, or None while the database is closed."""
         self._verified = False
         """Whether the checkpoint has passed verification, and its file has not been opened for writing since."""
+        self._indexes: StateIndexes | None = None
+        """The complete indexes of the verified checkpoint, until they are taken."""
+        self._building: StateIndexes | None = None
+        """The indexes that the running verification of the closed database builds."""
         self._damage = ""
         """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
         self._replaced_at_checkpoint = 0
@@ -120,6 +131,21 @@ class StateStore:
     def is_open(self) -> bool:
         """Whether the replica's database is open for reads and writes."""
         return self._records is not None
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the closed database is known to be intact. It may still need a verification for its indexes."""
+        return self._verified
+
+    @property
+    def verified_percent(self) -> int:
+        """How far the verification of the closed database has got."""
+        return 0 if self._building is None else self._building.percent
+
+    def take_indexes(self) -> StateIndexes | None:
+        """Hands over the indexes of the records that `open` or `install` has just returned."""
+        indexes, self._indexes = self._indexes, None
+        return indexes
 
     def newest(self) -> SnapshotMeta | None:
         """Returns the log position of the checkpoint, or None if there is none. Call `open` first.
@@ -147,12 +173,14 @@ class StateStore:
             manifest = self._load_manifest()
             if manifest is None:
                 return None
-            if not (self._verified or self._damage or manifest.refused):
+            if not (self._indexes or self._damage or manifest.refused):
                 if not self._verifier.is_quick(manifest.checkpoint.root):
                     self.needs_verification = True
                     return None
                 try:
-                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask())
+                    indexes = StateIndexes()
+                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask(), indexes)
+                    self._on_verified(indexes)
                 except Corruption as damage:
                     self._on_verified(damage)
             if reason := manifest.refused or self._damage:
@@ -234,7 +262,9 @@ class StateStore:
         self.state_copies.abandon_incoming()
         self._tasks.cancel_all()
         self._live.close()
-        self._records = self._retained = None
+        if not self._verified:
+            self._indexes = None
+        self._records = self._retained = self._building = None
         self._checkpointing = False
         self.state_copies.close()
 
@@ -404,23 +434,28 @@ class StateStore:
 
     # --- Verification ---------------------------------------------------------------------------------------------
 
-    def begin_verification(self, on_done: OnDone) -> None:
+    def begin_verification(self, on_done: OnDone, cache_bytes: int = 0) -> None:
         """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
-        closed, the next `open` acts on the outcome. The check does not retain the checkpoint, so it ends with
-        `Unavailable` if a newer one is taken meanwhile.
+        closed, the pass also builds its indexes, and the next `open` acts on the outcome. The check does not retain the
+        checkpoint, so it ends with `Unavailable` if a newer one is taken meanwhile. It may fill `cache_bytes` of the
+        page cache in advance.
         """
         manifest, retained = self._require_manifest(), self._retained
+        self._building = indexes = StateIndexes() if retained is None else None
 
         def done(error: RaftCacheError | None) -> None:
+            if self._building is indexes:
+                self._building = None
             if retained is not self._retained:
                 error = Unavailable("the checkpoint was replaced while it was being verified")
-            elif retained is None and (error is None or isinstance(error, Corruption)):
-                self._on_verified(error)
+            elif indexes is not None and (error is None or isinstance(error, Corruption)):
+                self._on_verified(error or indexes)
             on_done(error)
 
-        self._tasks.run("verification", partial(self._verify, self.data_path, manifest.checkpoint), done)
+        verify = partial(self._verify, self.data_path, manifest.checkpoint, indexes=indexes, cache_bytes=cache_bytes)
+        self._tasks.run("verification", verify, done)
 
     def begin_live_verification(self, on_done: OnDone) -> None:
         """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
@@ -459,16 +494,24 @@ class StateStore:
 
         self._tasks.run("manifest repair", repair, done)
 
-    def _verify(self, path: str, state: Checkpoint, task: BackgroundTask) -> None:
+    def _verify(
+        self,
+        path: str,
+        state: Checkpoint,
+        task: BackgroundTask,
+        indexes: StateIndexes | None = None,
+        cache_bytes: int = 0,
+    ) -> None:
         """Raises `Corruption` unless the file at `path` holds the commit `state`. It blocks."""
-        state.check_same_state(self._verifier.verify(path, state.root, task))
+        state.check_same_state(self._verifier.verify(path, state.root, task, indexes, cache_bytes))
 
-    def _on_verified(self, damage: Corruption | None) -> None:
-        """Records the result of verifying the closed database, for the next `open`. Any `damage` is also reported."""
-        self._verified = damage is None
-        if damage is not None:
-            self._damage = damage.message
-            self._on_damage(self.data_path, damage.message)
+    def _on_verified(self, outcome: StateIndexes | Corruption) -> None:
+        """Records the outcome of verifying the closed database, for the next `open`. Damage is also reported."""
+        if isinstance(outcome, Corruption):
+            self._verified, self._damage = False, outcome.message
+            self._on_damage(self.data_path, outcome.message)
+        else:
+            self._verified, self._indexes = True, None if outcome.abandoned else outcome
 
     # --- Snapshots ------------------------------------------------------------------------------------------------
 
@@ -485,24 +528,25 @@ class StateStore:
         assert retained is not None, f"{self.directory} has no open state to copy"
         self.state_copies.begin_snapshot(checkpoint, retained, on_done, uses_reserve=uses_reserve)
 
-    def install(self, meta: SnapshotMeta) -> Records:
+    def install(self, meta: SnapshotMeta) -> Records | None:
         """Durably replaces the replica's database by the received snapshot `meta`, opens it, and returns its records.
 
-        Earlier `Records` become invalid, and all background work is cancelled. It blocks for five small syncs.
+        Earlier `Records` become invalid, and all background work is cancelled. It blocks for five small syncs. If
+        memory was too short for the snapshot's indexes, it returns None, and the caller goes on with `open`.
 
         Raises: `StateLost`; `SyncFailed`, which is fatal.
         """
         self.replace_by(self.state_copies.take_received(meta))
         with self._as_state_lost():
-            return self._open_database(self._require_manifest())
+            return self._open_database(self._require_manifest()) if self._indexes else None
 
     def replace_by(self, snapshot: SnapshotFile) -> None:
         """Closes the database, and durably makes `snapshot` the replica's database and checkpoint, ready for `open`.
 
         Raises: `StateLost`, after which `open` finds the old or the new database; `SyncFailed`, which is fatal.
         """
-        self.close()
         self._verified, self.needs_verification = False, False
+        self.close()
         with self._as_state_lost():
             try:
                 manifest = self._writer.next_manifest(self._next_generation(), snapshot.checkpoint)
@@ -513,7 +557,7 @@ class StateStore:
             sync_directory(self._disk, self.directory)
             self._damage = ""
             self._publish_now(manifest)
-            self._verified = True
+            self._on_verified(snapshot.indexes)
 
     # --- Generations ----------------------------------------------------------------------------------------------
 

@@ -30,9 +30,11 @@ from zlib import crc32
 
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_indexes import StateIndexes
+from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
 from raftcache.storage.fs.disk import Disk, DiskFile
-from raftcache.storage.state.engine import StateLost, verify_records
+from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.background import InlineBackground
@@ -66,6 +68,8 @@ class EngineProfile:
     """The smallest size limit of the file. The database asks to grow when it has filled half of its limit."""
     closes_when_idle: bool = False
     """Whether the database asks for a checkpoint, so that it could be closed, whenever it has a newer commit."""
+    has_spare_memory: bool = True
+    """Whether a snapshot can be indexed while the state that it replaces is still open."""
 
 
 def simulated_state_store(
@@ -91,7 +95,11 @@ def simulated_state_store(
         verifier=PagedVerifier(disk, quick=engine.profile.verifies_quickly),
         background=background or InlineBackground(post),
         post=post,
-        config=StateConfig(copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
+        config=StateConfig(
+            copy_bytes_per_second=0,
+            free_bytes_min=free_bytes_min,
+            has_spare_memory=lambda: engine.profile.has_spare_memory,
+        ),
     )
 
 
@@ -144,13 +152,23 @@ class PagedVerifier:
     def is_quick(self, root: bytes) -> bool:
         return self._quick
 
-    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+    def verify(
+        self,
+        path: str,
+        root: bytes | None,
+        task: BackgroundTask,
+        indexes: StateIndexes | None = None,
+        cache_bytes: int = 0,
+    ) -> Checkpoint:
         task.check()
         try:
             root, records = read_commit(self._disk, path, root)
         except OSError as error:
             raise Unavailable(f"{path} could not be verified: {error}") from error
-        return verify_records(records, format=FORMAT, root=root)
+        if indexes is not None:
+            indexes.begin(records)
+        require_intact(records, None if indexes is None else indexes.add)
+        return Checkpoint.of(records, format=FORMAT, root=root)
 
 
 class PagedEngine:

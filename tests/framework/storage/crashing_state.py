@@ -13,6 +13,7 @@ from pathlib import Path
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import LmdbEngine, SubprocessVerifier
@@ -88,9 +89,16 @@ class _MirroredVerifier(SubprocessVerifier):
         self._disk = disk
         self._scratch = scratch
 
-    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+    def verify(
+        self,
+        path: str,
+        root: bytes | None,
+        task: BackgroundTask,
+        indexes: StateIndexes | None = None,
+        cache_bytes: int = 0,
+    ) -> Checkpoint:
         if not self._disk.exists(path):
             raise Corruption("the file is missing")
         with tempfile.NamedTemporaryFile(dir=self._scratch) as copy:
             os.write(copy.fileno(), self._disk.content(path))
-            return super().verify(copy.name, root, task)
+            return super().verify(copy.name, root, task, indexes, cache_bytes)

@@ -194,8 +194,8 @@ def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPat
     victim.crash()
     init, failures = StateMachine.__init__, []
 
-    def once(self: StateMachine, records: object, limits: object) -> None:
-        init(self, records, limits)  # type: ignore[arg-type]
+    def once(self: StateMachine, *arguments: object) -> None:
+        init(self, *arguments)  # type: ignore[arg-type]
         if self.shard == SHARD and not failures:
             failures.append(1)
             raise Corruption("it does not add up")

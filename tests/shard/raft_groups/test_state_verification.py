@@ -20,11 +20,11 @@ class HeldVerifications:
     """Makes the checkpoints of nodes that start from now on need a background verification, which waits for `release`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.waiting: list[tuple[StateStore, OnDone]] = []
+        self.waiting: list[tuple[StateStore, OnDone, int]] = []
         self._begin = StateStore.begin_verification
         profile = EngineProfile(verifies_quickly=False)
         monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
-        monkeypatch.setattr(StateStore, "begin_verification", lambda store, done: self.waiting.append((store, done)))
+        monkeypatch.setattr(StateStore, "begin_verification", lambda *arguments: self.waiting.append(arguments))
 
     def release(self, nodes: InProcessCluster) -> None:
         """Runs the waiting verifications, and those that were queued behind them."""

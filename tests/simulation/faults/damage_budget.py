@@ -100,11 +100,8 @@ class DamageBudget:
                 return
 
     def lose_state_write(self, node: SimulatedNode, draw: Random) -> None:
-        """Makes the database of one of the node's running replicas return an earlier version of a page.
-
-        It spares a state that has only just been loaded, for which docs/guarantees.md makes an exception.
-        """
-        replicas = [each for each in _running(node) if each.machine.checks_all_versions]
+        """Makes the database of one of the node's running replicas return an earlier version of a page."""
+        replicas = _running(node)
         if not replicas or not self._may_suffer(node, "checkpoint"):
             return
         replica = draw.choice([each for each in replicas for _ in range(4 if each.shard else 1)])

@@ -254,6 +254,8 @@ class Plan:
     """Whether a database soon reaches the size limit that only a blocking checkpoint can raise."""
     closes_when_idle: bool = False
     """Whether a database asks for a checkpoint after every commit, as an idle one does so that it can be closed."""
+    has_spare_memory: bool = True
+    """Whether a snapshot is indexed before it is installed. Otherwise its replica restarts to index it."""
     split_every_ms: int = 0
     """The longest pause between two splits that an operator asks for; see `workloads.splits`. With 0 there are none."""
     auto_split: bool = False
@@ -299,6 +301,7 @@ class Plan:
             waste_bytes_min=4 << 10 if self.compacts else 1 << 60,
             map_bytes_min=4 << 10 if self.grows else 1 << 60,
             closes_when_idle=self.closes_when_idle,
+            has_spare_memory=self.has_spare_memory,
         )
 
     def site_of(self, node: int) -> Locality:
@@ -1069,6 +1072,7 @@ def _with_varied_states(plan: Plan) -> Plan:
         compacts=draw.random() < 0.3,
         grows=draw.random() < 0.3,
         closes_when_idle=draw.random() < 0.2,
+        has_spare_memory=draw.random() < 0.7,
     )
 
 

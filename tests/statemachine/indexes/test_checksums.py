@@ -7,14 +7,15 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.checksums import EXTEND_RECORDS, KEPT_BYTES
+from raftcache.statemachine.indexes.checksums import KEPT_BYTES
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan, Touch
 from raftcache.statemachine.split import SplitCopyBatch
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.statemachine.shard import TERM, Shard
 
-KEYS = [b"k%04d" % number for number in range(2 * EXTEND_RECORDS + 10)]
+KEYS = [b"k%04d" % number for number in range(STEP_RECORDS + 10)]
 KEY = KEYS[-1]
 STORED = DEFAULT_PREFIX + KEY
 
@@ -39,11 +40,6 @@ def replace_key(shard: Shard, write: Put | Delete) -> bytes:
     return older
 
 
-def list_all(shard: Shard) -> None:
-    while not shard.machine.checks_all_versions:
-        shard.machine.extend_checksums()
-
-
 @pytest.mark.parametrize("lost", [Put(KEY, b"2"), Delete(KEY)], ids=["put", "delete"])
 @pytest.mark.parametrize("use", USES)
 def test_outdated_record_is_never_used(use: str, lost: Put | Delete) -> None:
@@ -56,49 +52,40 @@ def test_outdated_record_is_never_used(use: str, lost: Put | Delete) -> None:
 
 
 def test_record_from_before_the_load_is_refused() -> None:
-    """It is found by a read once the loaded records are listed, and by the listing itself if it came back earlier."""
+    """No loaded record is trusted, not even right after the load."""
     shard = Shard()
     older = replace_key(shard, Put(KEY, b"2"))
     shard.reload()
-    list_all(shard)
     shard.records.put(STORED, older)
     with pytest.raises(Corruption, match="outdated version"):
         shard.get(KEY)
-    shard.reload()
-    with pytest.raises(Corruption, match="since it was loaded"):
-        list_all(shard)
 
 
 def test_record_from_after_the_load_is_refused_at_once() -> None:
-    """Only the records of the loaded state are trusted until they are listed."""
+    """The loaded checksums and the later ones are in one table."""
     shard = Shard()
     shard.one(Put(b"loaded", b""))
     shard.reload()
     older = replace_key(shard, Put(KEY, b"2"))
     shard.records.put(STORED, older)
-    assert not shard.machine.checks_all_versions
     with pytest.raises(Corruption, match="outdated version"):
         shard.get(KEY)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_writes_beside_the_listing_are_no_damage(seed: int) -> None:
-    """Whether writes are buffered, half stored or stored meanwhile, exactly the current records end up listed."""
+def test_writes_after_a_load_are_no_damage(seed: int) -> None:
+    """Whether writes are buffered, half stored or stored, exactly the current records end up listed."""
     shard, draw = Shard(), random.Random(seed)
     shard.run(*[Put(key, b"v") for key in KEYS])
     shard.reload()
     machine = shard.machine
-    while not machine.checks_all_versions:
-        for _ in range(3):
-            keys = draw.sample(KEYS, 60)
-            shard.run(
-                *[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w"), Touch(key, 9)]) for key in keys]
-            )
-            if not machine.write_back.storing:
-                machine.write_back.begin_storing()
-            machine.write_back.store_some(50)
-        machine.extend_checksums()
+    for _ in range(9):
+        keys = draw.sample(KEYS, 60)
+        shard.run(*[draw.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w"), Touch(key, 9)]) for key in keys])
+        if not machine.write_back.storing:
+            machine.write_back.begin_storing()
+        machine.write_back.store_some(50)
     machine.flush()
     records = machine.table.records
     assert machine.record_count == len(list(records.scan(DEFAULT_PREFIX, b"E"))) == records.checksums._count
@@ -115,5 +102,4 @@ def test_records_with_equal_checksums_are_no_damage(loaded: int, deleted: bytes)
             shard.reload()
     assert 1 == len({record[-KEPT_BYTES:] for _, record in shard.records.scan(DEFAULT_PREFIX, b"E")})
     shard.one(Delete(deleted))
-    list_all(shard)
     assert [put.key for put in puts if put.key != deleted] == [each.key for each in shard.scan(Scan(b"", None)).entries]

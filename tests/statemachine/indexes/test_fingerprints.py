@@ -7,9 +7,9 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints
+from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints, blocks_of
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
-from raftcache.statemachine.machine import FINGERPRINTS_AT_ONCE, StateMachine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -25,6 +25,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
 
@@ -124,10 +125,9 @@ def test_random_history_raises_no_false_alarm() -> None:
     """Lookups, scans and counts raise no false alarm during 20,000 random writes and deletes."""
     chance = random.Random(4)
     records = MemoryRecords()
-    fingerprints = Fingerprints(records)
     for _ in range(300):
         records.put(PREFIX + b"%d" % chance.randrange(3000), b"")
-    fingerprints.extend(100)
+    fingerprints = Fingerprints(records, *blocks_of(b"D", records.keys(b"D", b"E", 300)))
     for number in range(20_000):
         key = PREFIX + b"%d" % chance.randrange(3000)
         # Grows for a while, then shrinks.
@@ -140,20 +140,16 @@ def test_random_history_raises_no_false_alarm() -> None:
             fingerprints.remove(key)
             records.delete(key)
         if number % 50 == 0:
-            if not fingerprints.complete:
-                fingerprints.extend(40)
             lo, hi = sorted(PREFIX + b"%d" % chance.randrange(3000) for _ in range(2))
             fingerprints.check_range(lo, hi, records.keys(lo, hi, 10_000))
-    assert fingerprints.complete
-    assert len(records) == len(fingerprints)
+    assert len(records) == sum(map(len, fingerprints._fingerprints))
     assert len(fingerprints._starts) <= 1 + 4 * len(records) // BLOCK_KEYS
 
 
 def test_blocks_stay_small_and_few() -> None:
     """Ascending keys fill the blocks of fingerprints, and deleting all keys removes nearly all blocks."""
     records = MemoryRecords()
-    fingerprints = Fingerprints(records)
-    fingerprints.extend(1)
+    fingerprints = Fingerprints(records, [], [])
     keys = [PREFIX + b"%05d" % number for number in range(3000)]
     for key in keys:
         fingerprints.add(key)
@@ -166,26 +162,16 @@ def test_blocks_stay_small_and_few() -> None:
     assert len(fingerprints._fingerprints) <= 2
 
 
-@pytest.mark.slow
-def test_a_large_state_is_covered_step_by_step() -> None:
-    """The fingerprints of a large state are built in steps, and a key lost meanwhile is noticed by the final count."""
-    shard = Shard()
-    count = 2 * FINGERPRINTS_AT_ONCE + 10
+def test_loaded_state_is_covered_at_once() -> None:
+    """A key that is lost right after the load is noticed by its read, and one that was lost before by the count."""
+    shard, count = Shard(), STEP_RECORDS + 10
     shard.run(*(Put(b"%06d" % number, b"") for number in range(count)))
-    shard.machine.flush()
-    records = shard.records.copy()
-    machine = StateMachine(shard.records, shard.limits)
-    steps = 0
-    while not machine.checks_all_misses:
-        machine.extend_fingerprints()
-        steps += 1
-    assert steps == 2
-
-    machine = StateMachine(records, shard.limits)
-    records.delete(PREFIX + b"%06d" % (count - 5))
-    machine.extend_fingerprints()
+    shard.reload()
+    shard.records.delete(PREFIX + b"%06d" % (count - 5))
+    with pytest.raises(Corruption, match="hides keys"):
+        shard.get(b"%06d" % (count - 5))
     with pytest.raises(Corruption, match=f"holds {count - 1} keys, and {count} were written"):
-        machine.extend_fingerprints()
+        StateMachine(shard.records, shard.limits)
 
 
 @pytest.mark.parametrize("use", ["garbage collection", "random key", "split", "split of a change", "import", "removal"])

@@ -148,8 +148,6 @@ class Leasing(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         self.shard.reload()
-        while not self.shard.machine.expiries.complete:
-            self.shard.machine.expiries.extend()
 
     @invariant()
     def agrees(self) -> None:

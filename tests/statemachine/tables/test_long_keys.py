@@ -91,7 +91,6 @@ def test_a_long_key_is_renewed_and_expires_by_its_stored_key() -> None:
     assert [stored_key(ONE)] == shard.machine.expiries.of(0).first(10, 9)
     shard.run(Renew(TERM, [stored_key(ONE)]), at_ms=8)
     shard.reload()
-    shard.machine.expiries.extend()
     assert (b"v", []) == (shard.value(ONE), shard.machine.expiries.of(0).first(17, 9))
     changes = changes_of(shard)
     shard.run(Expire(TERM, shard.machine.expiries.of(0).first(18, 9)), at_ms=18)

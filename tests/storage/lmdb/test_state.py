@@ -19,7 +19,7 @@ from raftcache.storage.fs.child_process import CHANNEL_VARIABLE
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
+from raftcache.storage.lmdb.pages import REQUEST_BYTES, CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
@@ -172,7 +172,15 @@ def test_verifier_that_hangs_is_ended_with_its_replica(
 def test_verifier_ends_when_its_node_is_killed(tmp_path: Path) -> None:
     """A verifier that is still busy exits as soon as nobody reads its channel, so that restarts pile none up."""
     os.mkfifo(tmp_path / "never written")
-    command = [sys.executable, "-m", "raftcache.storage.lmdb.verify_checkpoint", str(tmp_path / "never written"), "00"]
+    command = [
+        sys.executable,
+        "-m",
+        "raftcache.storage.lmdb.verify_checkpoint",
+        str(tmp_path / "never written"),
+        "00",
+        "0",
+        "0",
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {CHANNEL_VARIABLE: "1"}) as child:
         assert child.stdout is not None
         child.stdout.close()
@@ -192,8 +200,8 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     with closing(CommitReader(path, None)) as reader:
         meta = reader.meta
     monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
-    verify_checkpoint.verdict_on(path, meta.root)
-    step = verify_checkpoint.REQUEST_BYTES
+    verify_checkpoint.verdict_on(path, meta.root, meta.page_count * meta.page_bytes)
+    step = REQUEST_BYTES
     expected = [(at, step, os.POSIX_FADV_WILLNEED) for at in range(0, meta.page_count * meta.page_bytes, step)]
     assert len(expected) > 5
     assert expected == [each for each in requests if each[2] == os.POSIX_FADV_WILLNEED][: len(expected)]

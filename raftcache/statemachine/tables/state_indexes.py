@@ -1,0 +1,99 @@
+"""Builds the in-memory indexes of a stored state from the one pass that verifies it.
+
+A state machine is loaded only afterwards. So its indexes are always complete, and it reads no record to fill them.
+"""
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+from raftcache.statemachine.indexes.checksums import RecordChecksums
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys
+from raftcache.statemachine.indexes.expiry import ExpiryIndex
+from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, KEYS_END, blocks_of
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    RECORD_BYTES_MIN,
+    TABLE_DATA,
+    expiry_of,
+    lease_of,
+    mod_revision_of,
+    namespace_of,
+    without_value,
+)
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.meta import AppliedState
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import Eviction
+
+STEP_RECORDS: Final = 16 * BLOCK_KEYS
+"""The number of records that one step indexes. That takes up to a few milliseconds."""
+
+
+class StateIndexes:
+    """The indexes of one stored state, until a `StateMachine` takes them over. Call `begin`, and then `add`."""
+
+    def __init__(self, has_memory: Callable[[], bool] = lambda: True) -> None:
+        """The indexes are abandoned as soon as `has_memory` returns False."""
+        self.abandoned = False
+        self.count = 0
+        """The number of records that were added."""
+        self.checksums = RecordChecksums()
+        self.block_starts: list[bytes] = []
+        self.fingerprints: list[str] = []
+        self.expiries = ExpiryIndex()
+        self.eviction_policies: dict[int, EvictionPolicy] = {}
+        self._has_memory = has_memory
+        self._record_count = self._revision = 0
+
+    @staticmethod
+    def read(records: Records) -> "StateIndexes":
+        """Returns the indexes of `records`, which it reads in one blocking call and does not verify."""
+        indexes = StateIndexes()
+        indexes.begin(records)
+        found = records.scan(TABLE_DATA, KEYS_END)
+        while step := [(key, without_value(record)) for key, record in islice(found, STEP_RECORDS)]:
+            indexes.add(step)
+        return indexes
+
+    @property
+    def percent(self) -> int:
+        """The percentage of the state's records that were added."""
+        return 100 * self.count // max(1, self.count, self._record_count)
+
+    def begin(self, records: Records) -> None:
+        """Reads the state's totals and eviction policies. Raises: `Corruption`, `UnsupportedVersion`."""
+        state, namespaces = AppliedState.load(records), NamespaceTable({})
+        namespaces.load(records)
+        self._record_count, self._revision = state.record_count, state.revision
+        self.checksums = RecordChecksums(state.record_count)
+        for namespace, eviction in namespaces.evicting.items():
+            if eviction is not Eviction.TTL:
+                self.eviction_policies[namespace] = LoadedKeys()
+
+    def add(self, records: list[tuple[bytes, bytes]]) -> None:
+        """Indexes the next `(record key, record)` of the data table, in key order. The records need no values."""
+        if self.abandoned or not self._has_memory():
+            self.abandoned = True
+            self.checksums, self.expiries = RecordChecksums(), ExpiryIndex()
+            self.block_starts, self.fingerprints, self.eviction_policies = [], [], {}
+            return
+        starts, prints = blocks_of(records[0][0] if self.count else TABLE_DATA, [key for key, _ in records])
+        self.block_starts += starts
+        self.fingerprints += prints
+        self.count += len(records)
+        for record_key, record in records:
+            if len(record) >= RECORD_BYTES_MIN:  # A shorter one is damaged, which its reader finds out.
+                self.checksums.add(record_key, record)
+                if record[1] or self.eviction_policies:
+                    self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
+
+    def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:
+        """Adds a key to the expiry index and to its namespace's eviction order, if it belongs there."""
+        expiry_ms, lease = expiry_of(record), lease_of(record)
+        if expiry_ms:
+            self.expiries.of(namespace).add(expiry_ms, key)
+            if lease:
+                self.expiries.leased[namespace, key] = expiry_ms
+        if not lease and (policy := self.eviction_policies.get(namespace)) is not None:
+            policy.add_by_age(key, max(0, self._revision - mod_revision_of(record)))
