@@ -253,6 +253,7 @@ class Engine:
         serve(rpcs.LOG_SPANS, self.log_refill.on_spans_request)
         serve(rpcs.LOG_ENTRIES, self.log_refill.on_entries_request)
         serve(rpcs.OFFER_LOG, self.log_refill.on_offer)
+        serve(rpcs.STORED_DATA, self.snapshots.space.stored_data)
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_make)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
@@ -533,6 +534,8 @@ class Engine:
                 continue
             if replica.stopped or (message.to in self.log.backlogged and type(message) is AppendEntries):
                 continue
+            if replica.raft.snapshot_wanted and type(message) is AppendEntries and replica.state.was_outdated:
+                continue  # See `snapshot_space`.
             if replica.is_quiesced:
                 if type(message) is HeartbeatReply and message.term == replica.raft.term:
                     continue  # a late reply to the last heartbeat before it quiesced

@@ -1714,6 +1714,10 @@ class Raft:
         progress.recent_active = True
         progress.state_lost = True
         progress.timeouts_without_request = 0
+        if message.min_index < self._term_start:
+            # The follower has compacted its log that far, so it is committed. A new leader may have no other way to
+            # learn that, because a follower that has discarded its state acknowledges nothing.
+            self._commit_to(message.min_index)
         if message.from_ == self.lead_transferee:
             self._abort_transfer()
         if progress.snapshot_requested or progress.state is ProgressState.SNAPSHOT:

@@ -130,6 +130,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A compact copy of a database could not be made; the old one stays.",
     ),
+    "state_discarded": (EventLevel.WARNING, "An outdated or damaged state was deleted to make room for a snapshot."),
     "state_lost": (
         EventLevel.WARNING,
         "A replica's state was damaged or lost. It is rebuilt from checkpoint and log, or else from its leader's snapshot.",

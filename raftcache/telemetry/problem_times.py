@@ -38,7 +38,12 @@ PROBLEM_EVENTS = (
     ProblemEvents("no_leader", "shard", ("leader_lost", "replica_opened"), ("leader_changed", "replica_removed")),
     ProblemEvents("replica_stopped", "shard", ("replica_stopped", "state_lost"), ("replica_opened", "replica_removed")),
     ProblemEvents("replica_verifying", "shard", ("state_verifying",), ("replica_opened", "replica_removed")),
-    ProblemEvents("state_lost", "shard", ("state_lost",), ("state_lost", "snapshot_installed", "replica_removed")),
+    ProblemEvents(
+        "state_lost",
+        "shard",
+        ("state_lost", "state_discarded"),
+        ("state_lost", "snapshot_installed", "replica_removed"),
+    ),
     ProblemEvents("log_incomplete", "shard", ("log_incomplete",), ("log_refilled", "replica_removed")),
     ProblemEvents("shard_full", "shard", ("state_full",), ("state_space_recovered", "replica_removed")),
     ProblemEvents(

@@ -92,6 +92,7 @@ from raftcache.shard.routing import router
 from raftcache.shard.routing.router import Router
 from raftcache.shard.split.split_copy import SplitCopy
 from raftcache.shard.split.splitter import Splitter
+from raftcache.shard.state import snapshot_space
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
@@ -411,6 +412,31 @@ def snapshot_never_releases(patch: Patches) -> None:
 @_bug("a replica without a state does not offer its log", "one flipped bit and one dead node", "stateless voter")
 def log_not_offered(patch: Patches) -> None:
     patch.set(log_refill.LogRefill, "_offer_log", lambda self, replica: None)
+
+
+@_bug("a replica acknowledges entries after it has discarded its state", "a write with only one usable copy", "no room")
+def acknowledges_after_discard(patch: Patches) -> None:
+    patch.set(StateStore, "was_outdated", property(lambda self: False))
+
+
+@_bug("a state is deleted before its manifest says so", "a restart takes the discard for damage", "no room")
+def discard_not_stored(patch: Patches) -> None:
+    def mark_outdated(self: StateStore) -> None:
+        self.close()
+        self._disk.unlink(self.data_path)
+        original(self)
+
+    original = patch.set(StateStore, "mark_outdated", mark_outdated)
+
+
+@_bug("a damaged state is discarded on the sender's word", "a second bad disk during a rebuild", "no room for repairs")
+def discard_trusts_the_sender(patch: Patches) -> None:
+    patch.set(snapshot_space, "OTHER_STATES_MIN", 1)
+
+
+@_bug("an outdated state is never discarded", "a follower never catches up on a half-full disk", "no room")
+def never_discards(patch: Patches) -> None:
+    patch.set(snapshot_space, "_may_discard", lambda replica, meta, others: False)
 
 
 # --- Repair of the log ------------------------------------------------------------------------------------------------

@@ -130,6 +130,8 @@ class StoppedNode:
         if manifest is None:
             paths = sorted(Path(directory).glob(f"{GENERATION_PREFIX}*/{DATA_FILE}"))
             return [state for path in paths for state in search_states(str(path))]
+        if (manifest.outdated or manifest.refused) and not DISK.exists(manifest.data_path(directory)):
+            return []
         checkpoint = manifest.checkpoint
         if checkpoint.format != FORMAT:
             raise ConfigError(f"{directory}: recover it on a machine like the one that wrote it ({checkpoint.format})")

@@ -181,7 +181,7 @@ class DataDirectoryCheck:
         Returns the checkpoint's description, or None if it is missing, damaged, or marked as refused by the node.
         """
         manifest = self._check_manifest(directory)
-        if manifest is None:
+        if manifest is None or manifest.outdated:
             return None
         checkpoint = manifest.checkpoint
         with self._catch_damage(path := manifest.data_path(directory)):

@@ -420,6 +420,22 @@ class ReplicaLifecycle:
         self._stop_for_rebuild(replica, reason)
         self._reopen_soon(replica)
 
+    def discard_state(self, replica: Replica, *, outdated: bool) -> None:
+        """Takes the next step to delete a replica's state. If that is in use, the replica restarts without it, and the
+        next call deletes it.
+        """
+        try:
+            if replica.machine is None and replica.has_lost_state:
+                self._observer.event("state_discarded", shard=replica.shard, bytes=replica.state.file_bytes())
+                replica.state.discard()
+                return
+            self._stop_for_rebuild(replica, "its state makes room for a snapshot", from_peers=not outdated)
+            self._reopen_soon(replica)
+            if outdated:
+                replica.state.mark_outdated()
+        except (StateLost, SyncFailed) as error:
+            self.on_error(replica, error)
+
     def _stop_for_rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
         """Stops a replica that is about to be opened again, and fails its requests so that they go to another node."""
         replica.stop_for_rebuild(reason, from_peers=from_peers)

@@ -149,8 +149,8 @@ class Replica:
 
     @property
     def has_lost_state(self) -> bool:
-        """Whether the replica's checkpoint was found damaged, missing or wrong, so that it waits for a snapshot from a
-        leader. It votes and acknowledges entries meanwhile.
+        """Whether the replica's checkpoint is damaged, missing, wrong or discarded, so that it waits for a snapshot.
+        It votes meanwhile, and acknowledges entries unless its state `was_outdated`.
         """
         return self.raft.snapshot_wanted and not self.is_verifying and not self.stopped
 

@@ -430,6 +430,18 @@ OFFER_LOG: Final = Rpc(36, LogOffer, None, timeout_ms=2000)
 it lacks, so that it can be elected.
 """
 
+
+class StoredData(Struct):
+    """What a replica has of its shard: perhaps a usable state, and the log entries in `(start_index, last_index]`."""
+
+    has_state: bool
+    start_index: Index
+    last_index: Index
+
+
+STORED_DATA: Final = Rpc(37, ShardId, StoredData | None, timeout_ms=2000)
+"""Returns None if the node has no replica of the shard. A replica asks before it discards its own state."""
+
 # --- Backups ----------------------------------------------------------------------------------------------------------
 
 

@@ -9,5 +9,6 @@ there.
 - `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
 - `snapshots`: sends copies of checkpoints to followers that need them, and installs received ones.
+- `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.
 - `backups`: makes and holds the copies of states that a backup reads.
 """

@@ -24,6 +24,7 @@ from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.snapshot_space import SnapshotSpace
 from raftcache.statemachine.machine import StateMachine
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from raftcache.storage.state.manifest import SyncFailed
@@ -80,6 +81,9 @@ class SnapshotTransfers:
         self._closed = False
         self.sent = 0
         self.received = 0
+        self.space = SnapshotSpace(env, registry, lifecycle)
+        self._incoming: dict[ReplicaId, IncomingSnapshot] = {}
+        """The snapshot that each replica is receiving."""
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
         """Returns the log index of the snapshot that the replica is sending or has ready, as a list of at most one."""
@@ -273,12 +277,17 @@ class SnapshotTransfers:
             raise RaftCacheError(
                 f"snapshot {message.meta.index} of term {message.term} is old: this replica is at {replica.raft.commit}"
             )
+        if (earlier := self._incoming.get(message.to)) is not None:
+            earlier.abort()
+        promised = sum(each.missing_bytes for each in self._incoming.values())
         try:
+            self.space.admit(replica, message.meta, size=size, promised=promised)
             file = replica.state.state_copies.begin_incoming(message.meta, size=size, digest=digest)
         except RaftCacheError as error:
             self._note_failure(shard, "receive", error)
             raise
-        return IncomingSnapshot(self, replica, message, file)
+        incoming = self._incoming[message.to] = IncomingSnapshot(self, replica, message, file, size)
+        return incoming
 
     def _on_received(
         self,
@@ -314,8 +323,14 @@ class IncomingSnapshot:
     """One snapshot that is being received. It implements the transport's `SnapshotSink`."""
 
     def __init__(
-        self, owner: SnapshotTransfers, replica: Replica, message: InstallSnapshot, incoming: IncomingSnapshotFile
+        self,
+        owner: SnapshotTransfers,
+        replica: Replica,
+        message: InstallSnapshot,
+        incoming: IncomingSnapshotFile,
+        size: int,
     ) -> None:
+        self.missing_bytes = size
         self._owner = owner
         self._replica = replica
         self._message = message
@@ -324,7 +339,9 @@ class IncomingSnapshot:
     def add(self, chunk: bytes) -> None:
         """Writes the next chunk. Raises: `RaftCacheError` if that fails; the transport then aborts the transfer."""
         try:
+            self._owner.space.require(len(chunk))
             self._incoming.add(chunk)
+            self.missing_bytes -= len(chunk)
         except RaftCacheError as error:
             self._owner._note_failure(self._replica.shard, "receive", error)
             raise
@@ -335,8 +352,14 @@ class IncomingSnapshot:
 
     def finish(self, done: Callable[[bool], None]) -> None:
         """Verifies the complete snapshot and passes it to the Raft core. `done` gets whether it was verified."""
+        self._end()
         self._incoming.finish(lambda result: self._owner._on_received(self._replica, self._message, result, done))
 
     def abort(self) -> None:
         """Discards the partly received snapshot, because its transfer has failed."""
+        self._end()
         self._incoming.abandon()
+
+    def _end(self) -> None:
+        if self._owner._incoming.get(self._message.to) is self:
+            del self._owner._incoming[self._message.to]

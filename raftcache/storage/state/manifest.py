@@ -99,6 +99,8 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     checkpoint: Checkpoint
     refused: str = ""
     """Why the replica must not use this state although its files may be intact, or "" if it may."""
+    outdated: bool = False
+    """Whether the database was discarded to make room for a snapshot, after the group had gone on without it."""
 
     def database_directory(self, directory: str) -> str:
         """Returns the path of the directory that holds the checkpoint's database, given the replica's `directory`."""

@@ -168,7 +168,7 @@ class StateCopies:
         Raises: `StorageFull` if the disk lacks space for it; `Unavailable` if the disk fails.
         """
         self.abandon_incoming()
-        draft = self._new_draft(size, self._config.free_bytes_min)
+        draft = self._new_draft(size, self._config.free_bytes_min // 4)
 
         def complete(seal: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
             def done(result: SnapshotFile | RaftCacheError) -> None:

@@ -19,6 +19,7 @@ Rules of this file:
 - **Nothing is read from a database before its checkpoint is verified**, also after a clean shutdown. A digest of the
   file would be faster, but it would vouch for damage that the file already had when it was closed.
 - A damaged or refused database is kept, for `raftcache debug recover`, until the manifest names its successor.
+  Only `discard` deletes it sooner.
 - All methods are called on the event loop. Slow work runs as a background task.
 
 Caveat: a received snapshot is ahead of the log until the node has restarted the log after it. After a crash in between,
@@ -26,8 +27,10 @@ Caveat: a received snapshot is ahead of the log until the node has restarted the
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
+
+from msgspec import structs
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.raft.messages import SnapshotMeta
@@ -43,6 +46,7 @@ from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLos
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import OnSnapshot
 from raftcache.storage.state.manifest import (
+    DATA_FILE,
     GENERATION_PREFIX,
     Checkpoint,
     CheckpointManifest,
@@ -147,6 +151,11 @@ class StateStore:
         indexes, self._indexes = self._indexes, None
         return indexes
 
+    @property
+    def was_outdated(self) -> bool:
+        """Whether the state was discarded as outdated, and no snapshot has replaced it yet."""
+        return self._manifest is not None and self._manifest.outdated
+
     def newest(self) -> SnapshotMeta | None:
         """Returns the log position of the checkpoint, or None if there is none. Call `open` first.
 
@@ -159,8 +168,8 @@ class StateStore:
     def open(self) -> Records | None:
         """Opens the replica's database at its checkpoint, and returns its records.
 
-        It returns None if the replica never had a state. It also returns None, and sets `needs_verification`, if the
-        checkpoint is too large to be verified at once: call `begin_verification`, and then `open` again.
+        It returns None if the replica never had a state, or `was_outdated`. It also does, and sets `needs_verification`,
+        if the checkpoint is too large to be verified at once: call `begin_verification`, and then `open` again.
 
         Raises:
             Corruption: the state is damaged or was refused. The store can still receive and install a snapshot.
@@ -171,7 +180,7 @@ class StateStore:
         self.needs_verification = False
         with self._as_state_lost():
             manifest = self._load_manifest()
-            if manifest is None:
+            if manifest is None or manifest.outdated:
                 return None
             if not (self._indexes or self._damage or manifest.refused):
                 if not self._verifier.is_quick(manifest.checkpoint.root):
@@ -277,7 +286,7 @@ class StateStore:
         Raises: `StateLost` if neither is possible; `SyncFailed`, which is fatal.
         """
         self.close()
-        if (manifest := self._manifest) is not None and not manifest.refused:
+        if (manifest := self._manifest) is not None and not (manifest.refused or manifest.outdated):
             with self._as_state_lost():
                 try:
                     self._publish_now(
@@ -286,6 +295,24 @@ class StateStore:
                 except OSError:
                     self._writer.erase()
                     self._manifest = None
+
+    def mark_outdated(self) -> None:
+        """Closes the database for good, and durably sets `was_outdated`. Raises: `StateLost`, `SyncFailed`."""
+        self.close()
+        if (manifest := self._manifest) is not None:
+            with self._as_state_lost():
+                marked = self._writer.next_manifest(manifest.generation, manifest.checkpoint, refused=manifest.refused)
+                self._publish_now(structs.replace(marked, outdated=True))
+
+    def discard(self) -> None:
+        """Deletes the database in the background. It must be damaged or marked as outdated.
+
+        Raises: `StateLost`, `SyncFailed`.
+        """
+        self.refuse("it was discarded to make room for a snapshot")
+        with self._as_state_lost():
+            for generation in self._generations():
+                self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
 
     def destroy(self) -> None:
         """Closes the store and deletes the replica's directory in the background, after the replica has left its group.
@@ -304,6 +331,16 @@ class StateStore:
     def space(self) -> tuple[int, int]:
         """Returns the bytes that the records take, and their limit or 0 for none. Raises: `StateLost`."""
         return self._live.space() if self._records is not None else (0, 0)
+
+    def file_bytes(self) -> int:
+        """Returns the disk space that `discard` would free."""
+        total = 0
+        with suppress(OSError):
+            for generation in self._generations():
+                path = f"{self.directory}/{GENERATION_PREFIX}{generation}/{DATA_FILE}"
+                with suppress(FileNotFoundError), closing(self._disk.open(path)) as file:
+                    total += file.size()
+        return total
 
     def retained_bytes(self) -> int:
         """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""

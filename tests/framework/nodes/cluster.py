@@ -314,6 +314,8 @@ class InProcessNode:
     server: Node | None = None
     """The production `Node` of the running process, or None while the node is down."""
     disk_free: int = 1 << 40
+    measure_disk_free: Callable[[], int] | None = None
+    """Takes the place of `disk_free`, for a disk whose free space changes."""
     memory_free: int = 1 << 40
     busy: bool = False
     """Whether the node reports all elapsed time as CPU time."""
@@ -376,7 +378,7 @@ class InProcessNode:
             open_state=lambda replica, shard: simulated_state_store(
                 data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
             ),
-            disk_free=lambda: self.disk_free,
+            disk_free=lambda: self.measure_disk_free() if self.measure_disk_free else self.disk_free,
             cpu_ns=lambda: self.clock.monotonic_ns() if self.busy else 0,
             memory_free=lambda: self.memory_free,
             fatal=self.fatal,

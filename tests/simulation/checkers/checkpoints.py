@@ -55,6 +55,8 @@ class CheckpointChecker:
 
     def before_disk_operation(self, operation: str, path: str) -> None:
         """Checks that a manifest that is about to be renamed into place names a whole state in durable storage."""
+        if operation == "unlink":
+            self._node.world.discards.before_unlink(self._node, path)
         if operation != "rename" or not path.endswith(f"/{MANIFEST_FILE}"):
             return
         disk, directory = self._node.disk, parent_of(path)

@@ -380,6 +380,7 @@ class InvariantChecker:
             )
         if self._world.splits.is_gone(replica.shard):
             return  # The other nodes may have deleted their replicas since they acknowledged the entry.
+        self._world.discards.on_commit(replica)
         # Promise 1: what is committed, and hence what may be acknowledged, survives a power cut on a quorum.
         for half in (raft.configuration.voters, raft.configuration.voters_outgoing):
             durable = [voter for voter in half if self._survives(voter, commit, raft.term)]

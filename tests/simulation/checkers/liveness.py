@@ -175,7 +175,9 @@ def _needs_an_absent_state(shard: ShardId, core: frozenset[NodeId], world: World
         return start <= holder.log.start_index or holder.log.term(start) == lost.log.term(start)
 
     return len(core) < len(world.nodes) and any(
-        lost.raft.snapshot_wanted and not any(continues(lost, each) for each in replicas if each.machine is not None)
+        lost.raft.snapshot_wanted
+        and (not lost.state.was_outdated or all(each.machine is None for each in replicas))
+        and not any(continues(lost, each) for each in replicas if each.machine is not None)
         for lost in replicas
     )
 

@@ -82,6 +82,7 @@ LASTING_FAULTS = (
 )
 """The faults under which `checkers.tolerance` tests the failure tolerance that the status reports."""
 LASTING_SHARE = 0.5
+NO_ROOM_SHARE = 0.4
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +145,8 @@ class Fault:
     """
     step: str = ""
     """One of `SPLIT_STEPS`, if the fault waits from `at_ms` on until a split reaches that step. Without a `node`, it then
-    hits the node that has reached it. With "renaming" it waits for the last step of a conversion.
+    hits the node that has reached it. With "renaming" it waits for the last step of a conversion. With "offered" it
+    waits until a node lacks the room for a snapshot, and with "receiving" until it has made that room.
     """
 
     def __str__(self) -> str:
@@ -256,6 +258,8 @@ class Plan:
     """Whether a database asks for a checkpoint after every commit, as an idle one does so that it can be closed."""
     has_spare_memory: bool = True
     """Whether a snapshot is indexed before it is installed. Otherwise its replica restarts to index it."""
+    no_room_until_ms: int = 0
+    """Until this time, no node has room for a snapshot beside the state that it replaces."""
     split_every_ms: int = 0
     """The longest pause between two splits that an operator asks for; see `workloads.splits`. With 0 there are none."""
     auto_split: bool = False
@@ -384,6 +388,8 @@ def draw_plan(
         plan = _with_lasting_fault(plan, draw.choice(LASTING_FAULTS))
     if seed >= FIRST_FRESH_SEED and random.Random(f"all shards {seed}").random() < ALL_SHARDS_SHARE:
         plan = replace(plan, calls_all_shards=True)
+    if seed >= FIRST_FRESH_SEED and random.Random(f"no room {seed}").random() < NO_ROOM_SHARE:
+        plan = replace(plan, no_room_until_ms=plan.safety_ms)
     return with_caches(plan) if caches else plan
 
 
@@ -893,6 +899,39 @@ def _snapshots(plan: Plan, script: _Script) -> Plan:
     )
 
 
+def _no_room(plan: Plan, script: _Script) -> Plan:
+    """One node falls behind the leader's log, and never has room for two states. It may crash at any step of making
+    room and receiving, and the sender dies during the transfer.
+    """
+    draw = script.draw
+    behind, compacting = draw.sample([1, 2, 3], 2)
+    step = draw.choice(["offered", "receiving"])
+    script.faults += [
+        Fault(1_000, "crash", behind, for_ms=2_200, how="cut"),
+        *[Fault(at_ms, "checkpoint", compacting, number=at_ms // 100) for at_ms in range(2_600, 3_200, 100)],
+        Fault(3_000, "crash", compacting, for_ms=draw.choice([10, 3_000]), how=draw.choice(ENDS), step="receiving"),
+        Fault(3_001, "crash at write", for_ms=10, how=draw.choice(ENDS), number=draw.randrange(30), step=step),
+    ]
+    operated = draw.random() < 0.3
+    return replace(
+        plan,
+        settings=with_settings(plan.settings, trailing_log_bytes=0),
+        no_room_until_ms=HOUR_MS,
+        shards=draw.choice([1, 3]),
+        spares=int(operated),
+        operate_every_ms=1_000 * operated,
+        task_ms_max=draw.choice([0, 50]),
+        left_out=draw.choice(["down", "cut"]),
+    )
+
+
+def _no_room_for_repairs(plan: Plan, script: _Script) -> Plan:
+    """One or two nodes lose their states, and have no room for a second one."""
+    nodes = script.draw.sample([1, 2, 3], script.draw.choice([1, 2]))
+    script.faults += [Fault(2_000, "refuse state", node, number=1) for node in nodes]
+    return replace(plan, no_room_until_ms=plan.safety_ms)
+
+
 def _lagging_follower(plan: Plan, script: _Script, *, feature: str) -> Plan:
     """Two nodes cannot reach each other, so one lags in the shards that the other leads, while a feature workload uses
     both.
@@ -1034,6 +1073,8 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "lagging candidate": _lagging_candidate,
     "retried pipelines": _retried_pipelines,
     "snapshots": _snapshots,
+    "no room": _no_room,
+    "no room for repairs": _no_room_for_repairs,
     "lagging watches": partial(_lagging_follower, feature="watch"),
     "lagging backups": partial(_lagging_follower, feature="backup"),
     "many splits": _many_splits,

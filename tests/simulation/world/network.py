@@ -164,7 +164,10 @@ class SimulatedNetwork:
                 world.deliver(peer.node, owner.node, b"refused", lambda _: done(False))
                 return
             try:
-                incoming = engine.snapshots.receive(owner.node, shard, message, size=reader.size, digest=reader.digest)
+                with peer.offered(shard, reader.size):
+                    incoming = engine.snapshots.receive(
+                        owner.node, shard, message, size=reader.size, digest=reader.digest
+                    )
                 for chunk in chunks:
                     incoming.add(chunk)
                 incoming.finish(lambda ok: world.deliver(peer.node, owner.node, b"done", lambda _: done(ok)))

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
-from raftcache.ids import NodeId
+from raftcache.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.server.node_files import DiskNodeFiles
@@ -316,6 +317,21 @@ class SimulatedNode:
     def free_disk(self) -> None:
         """Lifts the disk's limit on space, unless the plan makes this disk permanently full."""
         self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else None
+
+    @contextmanager
+    def offered(self, shard: ShardId, size: int) -> Iterator[None]:
+        """Wraps the offer of a snapshot. If the plan says so, it fits only in the place of the replica's database."""
+        world, before = self.world, self.free_bytes
+        replica = self.engine.local(shard) if self.engine is not None else None
+        if replica is not None and world.now_ns < world.plan.no_room_until_ms * NS_PER_MS:
+            if replica.state.file_bytes():
+                self.free_bytes = world.settings.storage.disk_free_bytes_min // 4 + size - 1
+            for on_step in world.splits.on_step:
+                on_step("offered" if self.free_bytes != before else "receiving", self)
+        try:
+            yield
+        finally:
+            self.free_bytes = before
 
     def _tick_later(self, delay_ns: int) -> None:
         self.world.after(delay_ns, self._tick, kind=EventKind.TICK, node=self)

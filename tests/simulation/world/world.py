@@ -34,6 +34,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
 from raftcache.storage.backup.archive import BackupArchive
 from tests.simulation.checkers.client_cache import ClientCacheChecker
+from tests.simulation.checkers.discards import DiscardChecker
 from tests.simulation.checkers.history import History
 from tests.simulation.checkers.invariants import InvariantChecker
 from tests.simulation.checkers.read_index import ReadIndexChecker
@@ -87,6 +88,7 @@ class World:
         """Undoes, at the end of a run, what workloads have set up outside the world."""
         self.checker = InvariantChecker(self)
         self.read_indexes = ReadIndexChecker(self)
+        self.discards = DiscardChecker(self)
         self.budget = DamageBudget(self)
         self.history = History()
         """The operations of all clients, with their results."""

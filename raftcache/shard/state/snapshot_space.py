@@ -1,0 +1,98 @@
+"""Finds the disk space for a snapshot that a leader offers, if need be by discarding the state that it will replace.
+
+A replica is *outdated* if its group has committed an entry without it. A majority then has all that its state holds.
+docs/how-it-works/storage.md explains why these rules keep every guarantee:
+
+- a state is discarded only if the snapshot fits in its place, and not beside it. The log and the vote always stay;
+- an outdated replica discards its state, unless a voter that has lost its own could continue it with its log. It then
+  accepts no entries until it has a state again, so that it is part of no majority on which another replica relies;
+- any other state that needs a snapshot is damaged, or its log is. It stays for `raftcache debug recover` until
+  `OTHER_STATES_MIN` other voters have a state.
+"""
+
+from functools import partial
+from typing import Final
+
+from raftcache.config.quantities import MIB
+from raftcache.errors import RaftCacheError, StorageFull
+from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.raft.messages import SnapshotMeta
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.messages import STORED_DATA, StoredData
+
+OTHER_STATES_MIN: Final = 2
+"""The sender's state, and one more in case the sender dies or turns out to be damaged."""
+MANIFEST_BYTES: Final = 8 << 10
+"""The free space without which a state cannot be marked as outdated: a block for each copy of the manifest."""
+
+
+class SnapshotSpace:
+    """Decides whether this node has room for an offered snapshot, and makes room where that is safe."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
+        self._env = env
+        self._registry = registry
+        self._lifecycle = lifecycle
+        self._asking: set[ReplicaId] = set()
+        """The replicas that wait to hear what the other voters store."""
+
+    def require(self, size: int) -> None:
+        """Raises `StorageFull` unless `size` more bytes of snapshots fit on the disk."""
+        if (lacking := size - self._room_bytes()) > 0:
+            raise StorageFull(f"it needs {lacking // MIB + 1} MiB more of free disk space")
+
+    def admit(self, replica: Replica, meta: SnapshotMeta, *, size: int, promised: int) -> None:
+        """Raises `StorageFull` unless the snapshot fits beside the `promised` bytes that other transfers will still
+        write. It may then discard the replica's state, so that one of the leader's next offers fits.
+        """
+        room = self._room_bytes()
+        if replica.replica_id not in self._asking and room < size <= room - promised + replica.state.file_bytes():
+            self._asking.add(replica.replica_id)
+            listed = self._registry.metadata.shards.get(replica.shard)
+            others = [each.node for each in listed.voters() if each.node != self._registry.node] if listed else []
+            self._env.rpc.call_all(others, STORED_DATA, replica.shard, partial(self._on_responses, replica, meta))
+        self.require(size + promised)
+
+    def stored_data(self, shard: ShardId) -> StoredData | None:
+        """Serves `STORED_DATA`."""
+        replica = self._registry.local(shard)
+        if replica is None:
+            return None
+        has_state = self._registry.has_state(replica) and not replica.raft.snapshot_wanted
+        return StoredData(has_state, replica.log.start_index, replica.log.last_index())
+
+    def _room_bytes(self) -> int:
+        """Returns the space for snapshots. It includes most of the reserve, or a full node could never catch up."""
+        return self._env.disk_free() - self._env.settings.storage.disk_free_bytes_min // 4
+
+    def _on_responses(
+        self, replica: Replica, meta: SnapshotMeta, responses: dict[NodeId, StoredData | RaftCacheError | None]
+    ) -> None:
+        self._asking.remove(replica.replica_id)
+        others = [each for each in responses.values() if isinstance(each, StoredData)]
+        is_able = replica.has_lost_state or self._env.disk_free() >= MANIFEST_BYTES
+        if is_able and self._registry.is_running(replica) and _may_discard(replica, meta, others):
+            self._lifecycle.discard_state(replica, outdated=_lacks(replica, meta))
+
+
+def _may_discard(replica: Replica, meta: SnapshotMeta, others: list[StoredData]) -> bool:
+    """Returns whether the replica needs the snapshot `meta`, and nothing depends on the state that it has."""
+    raft, lacks = replica.raft, _lacks(replica, meta)
+    if raft.log.restoring or not (lacks or replica.has_lost_state):
+        return False
+    reach = meta.index if lacks else replica.log.start_index
+    ahead = [each for each in others if each.last_index >= reach]
+    if replica.state.was_outdated or sum(each.has_state for each in ahead) >= OTHER_STATES_MIN:
+        return True
+    # The replica may have acknowledged the entries that damage has removed from its log.
+    outdated = lacks and not (raft.vote_floor is not None and raft.vote_floor >= (meta.term, meta.index))
+    is_needed = any(not each.has_state and each.start_index <= raft.last_index for each in ahead)
+    return outdated and (replica.has_lost_state or not is_needed)
+
+
+def _lacks(replica: Replica, meta: SnapshotMeta) -> bool:
+    """Returns whether the replica lacks the last entry of the snapshot `meta`, which is committed."""
+    return meta.index > replica.raft.commit and replica.raft.log.term(meta.index) != meta.term

@@ -1,0 +1,240 @@
+"""A receiver without room for two states gives up its own, but only if nothing depends on it."""
+
+from contextlib import suppress
+from itertools import count
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.ids import Index, ShardId
+from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.replica_state import KEY, restart_without_state, value
+
+STATE_BYTES = 30_000
+
+
+def filled(voters: int = 3, *, shards: int = 1) -> InProcessCluster:
+    """Returns a cluster that node 1 leads, in which each shard has a checkpoint of about `STATE_BYTES` everywhere."""
+    nodes = InProcessCluster(voters, shards=shards, disk_free_bytes_min=0)
+    for shard in range(shards + 1):
+        nodes.make_leader(nodes[1], ShardId(shard))
+    for number in range(10 * shards):
+        nodes.put(nodes[1], b"key %d" % number, bytes(STATE_BYTES // 10))
+    compact(nodes, *nodes)
+    return nodes
+
+
+def compact(nodes: InProcessCluster, *chosen: InProcessNode) -> None:
+    nodes.tick(2)
+    for node in chosen:
+        for replica in node.engine.replicas.values():
+            node.engine.checkpointer.begin(replica)
+            nodes.run()
+    nodes.tick()
+
+
+def limit_disk(node: InProcessNode, free_bytes: int = STATE_BYTES // 2) -> None:
+    """Makes the node measure `free_bytes` now, and more or less as the files of its replicas change."""
+
+    def used() -> int:
+        return sum(node.disk.size_of(path) for path in node.disk.paths() if "/replicas/" in path)
+
+    capacity = used() + free_bytes
+    node.measure_disk_free = lambda: capacity - used()
+
+
+def outdate(nodes: InProcessCluster, node: InProcessNode) -> None:
+    """Crashes the node, and makes the leader compact entries that it lacks. Its disk has no room for a snapshot."""
+    nodes.away(node)
+    for key in (KEY, *[b"%d" % number for number in range(12)]):
+        nodes.put(nodes[1], key, b"new")
+    compact(nodes, nodes[1])
+    limit_disk(node)
+
+
+def discards(node: InProcessNode) -> int:
+    return len(node.observer.of("state_discarded"))
+
+
+@pytest.mark.parametrize(("free_bytes", "expected"), [(STATE_BYTES // 2, 1), (3 * STATE_BYTES, 0)])
+def test_outdated_state_is_discarded_only_for_lack_of_room(free_bytes: int, expected: int) -> None:
+    """The follower catches up either way, and reports no damage."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    limit_disk(nodes[3], free_bytes)
+    nodes[3].start()
+    nodes.until(nodes.caught_up, "the snapshot")
+    assert (expected, []) == (discards(nodes[3]), nodes[3].observer.of("damage_found"))
+
+
+def test_state_stays_if_the_snapshot_would_not_fit_in_its_place() -> None:
+    """The node says how much space it lacks."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes.put(nodes[1], b"large", bytes(3 * STATE_BYTES))
+    compact(nodes, nodes[1])
+    nodes[3].start()
+    nodes.tick(40)
+    assert nodes[3].replica().machine is not None
+    assert "needs 1 MiB more" in nodes[3].engine.snapshots.failures()[SHARD]
+
+
+def test_outdated_follower_restores_the_quorum_while_the_third_node_is_down() -> None:
+    """The dead node's disk has all that the follower gives up."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes[2].crash()
+    nodes[3].start()
+    nodes.until(nodes.caught_up, "the snapshot")
+    assert (1, b"new") == (discards(nodes[3]), value(nodes, nodes[3]))
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_next_leader_takes_over_from_a_sender_that_dies(deleted: bool) -> None:
+    """The follower votes, but acknowledges nothing without a state, even after a restart."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes[3].start()
+    nodes.until(lambda: bool(discards(nodes[3])) if deleted else nodes[3].replica().has_lost_state, "the discard")
+    nodes.hold_snapshots = True
+    nodes[1].crash()
+    nodes[3].crash()
+    nodes[3].start()
+    nodes.until(nodes[2].leads, "an election")
+    nodes.tick(15)
+    assert not nodes[2].replica().raft.committed_in_own_term()
+    nodes.hold_snapshots = False
+    for start in nodes.held_snapshots:
+        start()
+    nodes.until(nodes.caught_up, "the snapshot")
+    assert b"new" == value(nodes, nodes[3])
+
+
+def test_leader_learns_the_commit_index_from_a_follower_without_a_state() -> None:
+    """Otherwise it could take no checkpoint that is recent enough for the follower, whose acknowledgement it needs."""
+    nodes = filled()
+    nodes.put(nodes[1], KEY, b"old")
+    compact(nodes, nodes[3])
+    outdate(nodes, nodes[3])
+    nodes[2].crash()
+    for path in nodes[2].disk.paths():
+        if "commit" in path:
+            nodes[2].disk.unlink(path)
+    nodes[3].start()
+    nodes.until(lambda: bool(discards(nodes[3])), "the discard")
+    nodes[1].crash()
+    nodes[2].start()
+    assert nodes[2].replica().raft.commit < nodes[3].replica().log.start_index
+    assert b"new" == value(nodes, nodes.lead())
+
+
+def test_damaged_state_stays_until_two_other_voters_have_a_state() -> None:
+    """The sender alone is not enough, because it may turn out to be damaged too."""
+    nodes = filled()
+    nodes[2].crash()
+    limit_disk(nodes[3])
+    restart_without_state(nodes[3])
+    nodes.put(nodes[1], KEY, b"new")
+    nodes.tick(40)
+    assert (0, b"new") == (discards(nodes[3]), value(nodes, nodes[1]))
+    nodes[2].start()
+    nodes.until(nodes.caught_up, "the snapshot")
+    assert 1 == discards(nodes[3])
+
+
+def test_outdated_state_stays_while_the_log_of_a_damaged_voter_continues_it() -> None:
+    """Together the two are the only copy besides the leader's. It goes once the damaged voter is repaired."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    limit_disk(nodes[2], -10 * STATE_BYTES)
+    restart_without_state(nodes[2])
+    nodes[3].start()
+    nodes.tick(40)
+    assert nodes[3].replica().machine is not None
+    limit_disk(nodes[2])
+    nodes.until(nodes.caught_up, "both snapshots")
+    assert (1, 1) == (discards(nodes[2]), discards(nodes[3]))
+
+
+def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> object:
+    """Offers the node a snapshot that ends `ahead` entries after its log, and returns the transfer."""
+    raft = node.replica(shard).raft
+    meta = SnapshotMeta(Index(raft.last_index + ahead), raft.term, raft.configuration)
+    message = InstallSnapshot(raft.id, raft.leader, raft.term, meta)
+    return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size, digest=b"")
+
+
+def test_state_stays_if_the_follower_catches_up_while_it_asks() -> None:
+    """It may have acknowledged the snapshot's last entry meanwhile."""
+    nodes = filled()
+    limit_disk(nodes[3])
+    nodes.hold_calls = lambda call: True
+    with pytest.raises(StorageFull):
+        offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
+    assert 2 == len(nodes.held)
+    nodes.put(nodes[1], KEY)
+    for call in nodes.held:
+        nodes.let_go(call)
+    nodes.run()
+    assert nodes[3].replica().machine is not None
+
+
+def test_state_stays_if_damage_may_have_removed_the_missing_entries() -> None:
+    """Then their absence does not prove that the silent third voter has them."""
+    nodes = filled()
+    limit_disk(nodes[3])
+    nodes[2].crash()
+    raft = nodes[3].replica().raft
+    raft.vote_floor = raft.term, Index(raft.last_index + 1)
+    with pytest.raises(StorageFull):
+        offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
+    nodes.run()
+    assert nodes[3].replica().machine is not None
+
+
+def test_two_transfers_do_not_count_on_the_same_space() -> None:
+    """The second one waits, and keeps its state. A transfer ends if something else takes its space."""
+    nodes = filled(shards=2)
+    limit_disk(nodes[3], 3 * STATE_BYTES // 2)
+    first = offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
+    with pytest.raises(StorageFull):
+        offer(nodes[3], ShardId(2), ahead=1, size=STATE_BYTES)
+    nodes.run()
+    assert nodes[3].replica(ShardId(2)).machine is not None
+    first.abort()
+    second = offer(nodes[3], ShardId(2), ahead=1, size=STATE_BYTES)
+    limit_disk(nodes[3], 0)
+    with pytest.raises(StorageFull):
+        second.add(b"\0")
+
+
+def test_several_outdated_shards_catch_up_on_one_disk() -> None:
+    """None of their snapshots fits at first."""
+    nodes = filled(shards=3)
+    outdate(nodes, nodes[3])
+    nodes[3].start()
+    nodes.until(lambda: all(nodes.caught_up(ShardId(shard)) for shard in (1, 2, 3)), "all snapshots")
+    assert discards(nodes[3])
+
+
+class PowerCut(BaseException):
+    """Ends the node at a disk operation. Nothing but the test catches it."""
+
+
+@pytest.mark.slow
+def test_receiver_survives_a_power_cut_at_every_step() -> None:
+    """It never takes its own discard for damage, and catches up."""
+    for step in count():
+        nodes = filled()
+        outdate(nodes, node := nodes[3])
+        node.start()
+        node.disk.crash_at, node.disk.crash_error = node.disk.operations + step, PowerCut
+        with suppress(PowerCut):
+            nodes.until(nodes.caught_up, "the snapshot")
+            break
+        node.crash(power_cut=step % 2 == 0)
+        node.start()
+        nodes.until(nodes.caught_up, f"the snapshot after a power cut at step {step}")
+        assert ([], b"new") == (node.observer.of("damage_found"), value(nodes, node))
+    assert step > 20
