@@ -19,12 +19,13 @@ from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
-DISK_SPACE_FACTOR: Final = 2
-"""A replica needs this many times the size of its state on disk: once for its database, and once for a temporary copy
-when it sends a snapshot or is backed up.
-"""
 STEP_REPLICAS: Final = 16
 """The number of replicas for which nodes are chosen in one event-loop iteration. That takes 5 ms with 200 nodes."""
+
+
+def replica_bytes(state_bytes: int) -> int:
+    """Returns the disk space for a state of this size, and the eighth more that its checkpoints retain."""
+    return state_bytes + state_bytes // 8
 
 
 @dataclass(slots=True, frozen=True)
@@ -38,8 +39,8 @@ class SpaceUsage:
     """The size of each shard's live state."""
 
     def needed_bytes(self, shard: ShardId) -> int:
-        """Returns the disk space for a replica of the shard and its snapshot, or 0 if its size is unknown."""
-        return DISK_SPACE_FACTOR * self.state_bytes.get(shard, 0)
+        """Returns the disk space for a replica of the shard, or 0 if its size is unknown."""
+        return replica_bytes(self.state_bytes.get(shard, 0))
 
 
 class DiskBudget:
@@ -136,7 +137,7 @@ def _reserve_for_job(
         return ""
     lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in unplaced]) // MIB)
     return (
-        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB with space for a snapshot. "
+        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB. "
         "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: free some space, or add a node"
     )
 

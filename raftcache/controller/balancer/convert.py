@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR, SpaceUsage
+from raftcache.catalog.changes.disk_space import SpaceUsage, replica_bytes
 from raftcache.catalog.changes.job_submit import busy_shards, cancel_job, find_job, submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
@@ -48,9 +48,7 @@ def last_resorts(stats: ClusterStats) -> set[NodeId]:
     """Returns the nodes that should get a new replica only if no other node can. They lack disk space for the largest
     shard, or a replica has failed on them lately.
     """
-    needed = (
-        DISK_SPACE_FACTOR * max([each.report.state_bytes for each in stats.shards.values()], default=0) + SPARE_BYTES
-    )
+    needed = replica_bytes(max([each.report.state_bytes for each in stats.shards.values()], default=0)) + SPARE_BYTES
     return {
         node
         for node, each in stats.nodes.items()

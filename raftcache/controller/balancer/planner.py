@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR
+from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.changes.job_submit import OPEN_JOBS_MAX
 from raftcache.catalog.placement import DomainOverlap, Locality, choose_node, domain_overlap, missing_label
 from raftcache.controller.balancer.cluster_view import (
@@ -370,7 +370,7 @@ class _Planner:
         return (
             node not in shard.voters
             and node not in shard.blocked
-            and self._spare_bytes[node] >= DISK_SPACE_FACTOR * shard.state_bytes + spare_bytes
+            and self._spare_bytes[node] >= replica_bytes(shard.state_bytes) + spare_bytes
         )
 
     def _choose_target(
@@ -383,7 +383,7 @@ class _Planner:
         """
         beside = [node for node in shard.voters if node != source]
         # While no disk or no host is left, this search fails for every shard in every round. It must fail fast.
-        if DISK_SPACE_FACTOR * shard.state_bytes + spare_bytes > self._spare_bytes_max:
+        if replica_bytes(shard.state_bytes) + spare_bytes > self._spare_bytes_max:
             return None
         if self._receiver_hosts <= {self._localities[node].host or node for node in beside}:
             return None
@@ -434,9 +434,9 @@ class _Planner:
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
         for node in self._sharing_disk(source):
-            self._excess_bytes[node] -= DISK_SPACE_FACTOR * shard.state_bytes
+            self._excess_bytes[node] -= replica_bytes(shard.state_bytes)
         for node in self._sharing_disk(target):
-            self._spare_bytes[node] -= DISK_SPACE_FACTOR * shard.state_bytes
+            self._spare_bytes[node] -= replica_bytes(shard.state_bytes)
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR
+from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.changes.split import check_split
 from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import Job, JobState, SplitSpec
@@ -193,7 +193,7 @@ def _hot_shards(cluster: ClusterView) -> list[ShardId]:
 
 def _receivers(cluster: ClusterView) -> list[NodeId]:
     """Returns the usable nodes that have enough disk space for the children of even the largest shard."""
-    needed = DISK_SPACE_FACTOR * max([shard.state_bytes for shard in cluster.shards], default=0) + SPARE_BYTES
+    needed = replica_bytes(max([shard.state_bytes for shard in cluster.shards], default=0)) + SPARE_BYTES
     return [
         node
         for node, view in cluster.nodes.items()

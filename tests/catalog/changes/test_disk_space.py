@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import DISK_SPACE_FACTOR, SpaceUsage, check_in_steps
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps, replica_bytes
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import (
@@ -24,7 +24,7 @@ from tests.framework.nodes.cluster import SHARD, administer
 from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, submit
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
-REPLICA_BYTES = DISK_SPACE_FACTOR * 100 * MIB
+REPLICA_BYTES = replica_bytes(100 * MIB)
 SPACE_FOR_ONE = REPLICA_BYTES + MIB
 
 
@@ -61,8 +61,8 @@ def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
     nodes[3].crash()
     nodes[1].replica().space.state_bytes = 100 * MIB
     fresh = nodes.add()
-    fresh.disk_free = nodes.settings.storage.disk_free_bytes_min + 200 * MIB
-    with pytest.raises(PreconditionFailed, match="shard 1, which take 200 MiB"):
+    fresh.disk_free = nodes.settings.storage.disk_free_bytes_min + REPLICA_BYTES
+    with pytest.raises(PreconditionFailed, match="shard 1, which take 112 MiB"):
         administer(nodes, nodes[1].administration.node_replace([C], fresh.address))
 
 
@@ -70,9 +70,9 @@ def test_a_decommission_needs_space_for_all_its_replicas() -> None:
     """Two nodes with space for one replica each are enough for a decommission, unless they share a disk."""
     free_bytes = {D: SPACE_FOR_ONE, E: SPACE_FOR_ONE}
     check(cluster(), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shard 2, which take 200 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which take 112 MiB"):
         check(submit(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shard 2, which take 200 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which take 112 MiB"):
         check(cluster(), ReplaceSpec(A, D), free_bytes)
 
 

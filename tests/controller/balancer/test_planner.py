@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer import planner, score
 from raftcache.controller.balancer.cluster_stats import ClusterStats
@@ -21,7 +22,7 @@ from raftcache.controller.balancer.cluster_view import (
     ShardView,
 )
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
-from raftcache.controller.balancer.planner import DISK_SPACE_FACTOR, HEALS_MAX, plan
+from raftcache.controller.balancer.planner import HEALS_MAX, plan
 from raftcache.ids import NodeId
 from raftcache.shard.settings import MIB
 from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, ModelCluster, in_three_zones
@@ -224,7 +225,7 @@ def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
     """Just enough replicas move off a nearly full disk, and none moves back."""
     cluster = ModelCluster(5, 9)
     cluster.sizes = Counter(dict.fromkeys(range(10), 100 * MIB))
-    cluster.disks[4] = DISK_SPACE_FACTOR * 433 * MIB
+    cluster.disks[4] = replica_bytes(433 * MIB)
     assert ["the disk of node n4 is nearly full"] * 2 == [move.reason for move in moves(cluster.settle())]
 
 
@@ -299,7 +300,7 @@ def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
 def test_one_plan_does_not_promise_the_same_space_twice() -> None:
     """One plan moves only one of two replicas to a target that is a byte short of space for both."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), live_voters=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
-    decided = decided_for(*shards, first=NodeHealth.DEAD, space_bytes=2 * DISK_SPACE_FACTOR * MIB - 1)
+    decided = decided_for(*shards, first=NodeHealth.DEAD, space_bytes=2 * replica_bytes(MIB) - 1)
     assert [MoveReplica, BalancerBlocked] == [type(each) for each in decided]
 
 

@@ -304,7 +304,7 @@ def test_dead_node_without_replicas_holds_nothing_up() -> None:
 def test_split_without_disk_space_is_reported_and_not_submitted() -> None:
     """No job is left waiting for disk space, and the balancer is not held up."""
     cluster = too_large()
-    cluster.nodes[3] = {"spare_bytes": 5 * GIB}
+    cluster.nodes[3] = {"spare_bytes": 7 * GIB // 2}
     assert (None, False) == (cluster.next_split(), cluster.plan.is_pending)
     assert ["disk space for a copy" in notice for notice in cluster.plan.notices] == [True]
 

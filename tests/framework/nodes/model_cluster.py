@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
+from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.placement import Locality, place_groups
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.controller.balancer.cluster_stats import ClusterStats
@@ -20,7 +21,7 @@ from raftcache.controller.balancer.cluster_view import (
     ShardView,
 )
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
-from raftcache.controller.balancer.planner import DISK_SPACE_FACTOR, plan
+from raftcache.controller.balancer.planner import plan
 from raftcache.ids import NodeId, ShardId
 
 ROUND_MS = 20_000
@@ -103,7 +104,7 @@ class ModelCluster:
         for shard, voters in self.voters.items():
             self._requests[shard] += self.loads[shard] * ROUND_MS // 1_000
             for node in voters:
-                free_bytes[node] -= DISK_SPACE_FACTOR * self.sizes[shard]
+                free_bytes[node] -= replica_bytes(self.sizes[shard])
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)
