@@ -126,6 +126,14 @@ ALERTS = (
         minutes=15,
     ),
     Alert(
+        "DiskShort",
+        "The disk is running out of room to split or compact a shard.",
+        "disk-full.md#before-it-is-full",
+        f"{names.NODE_DISK_LACKING.name} > 0",
+        # A split or a snapshot takes that room for a while.
+        minutes=30,
+    ),
+    Alert(
         "DiskFillsUp",
         "At the pace of the last hour, the disk is full within four hours.",
         "disk-full.md",

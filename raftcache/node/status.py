@@ -14,6 +14,8 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.settings import MIB
+from raftcache.shard.state.headroom import lacking_headroom
 from raftcache.statemachine.model.slots import is_pinned
 
 ROLE_NAMES: Final = {
@@ -181,6 +183,10 @@ def node_status(
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
+    lacking, work = lacking_headroom(env, engine.registry)
+    if lacking and not engine.space_guard.disk_low:
+        free = f"{env.disk_free() // MIB:,} MiB are free, and {lacking // MIB + 1:,} MiB more should be"
+        notices[f"its disk is running out of room to {work}: {free}"] = "disk_short"
     # A member may be listed under its old name or address for a few seconds after a restart.
     listed = {each for entry in metadata.nodes.values() for each in (entry.name, entry.peer_address)}
     if waiting := ", ".join(name for name, address in siblings.items() if not {name, address} & listed):

@@ -7,6 +7,7 @@ from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES
 from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.headroom import lacking_headroom
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.state.store import StateLost
@@ -27,6 +28,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         namespaces=_sample_namespaces(engine, node.env.activity),
         peers=_sample_peers(network),
         disk_free_bytes=disk_free_bytes,
+        disk_lacking_bytes=lacking_headroom(node.env, engine.registry)[0],
         disk_full=bool(engine.space_guard.disk_low),
         memory_full=bool(engine.space_guard.memory_low),
         eviction_stalls=engine.evictions.stalls,

@@ -278,6 +278,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
     (names.NODE_MEMORY_LIMIT, lambda node: node.memory_limit_bytes),
     (names.NODE_MEMORY_FREE, lambda node: node.memory_free_bytes),
+    (names.NODE_DISK_LACKING, lambda node: node.disk_lacking_bytes),
     (names.NODE_DISK_FULL, lambda node: int(node.disk_full)),
     (names.NODE_MEMORY_FULL, lambda node: int(node.memory_full)),
     (names.EVICTION_STALLS, lambda node: node.eviction_stalls),

@@ -402,6 +402,9 @@ NODE_MEMORY_LIMIT = _gauge(
 NODE_MEMORY_FREE = _gauge(
     "raftcache_node_memory_free_bytes", "Memory left below the node's limit. The page cache counts as free."
 )
+NODE_DISK_LACKING = _gauge(
+    "raftcache_node_disk_lacking_bytes", "How much more disk space should be free for splits and compactions, or 0."
+)
 NODE_DISK_FULL = _gauge("raftcache_node_disk_full", "1 while the node refuses writes for lack of disk space.")
 NODE_MEMORY_FULL = _gauge("raftcache_node_memory_full", "1 while the node refuses writes for lack of memory.")
 LOG_LINES_LOST = _scraped_counter("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")

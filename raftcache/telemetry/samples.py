@@ -78,6 +78,7 @@ class NodeSample:
     disk_free_bytes: int = 0
     memory_limit_bytes: int = 0
     memory_free_bytes: int = 0
+    disk_lacking_bytes: int = 0
     disk_full: bool = False
     memory_full: bool = False
     eviction_stalls: int = 0

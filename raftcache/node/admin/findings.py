@@ -37,6 +37,7 @@ PROBLEMS: Final = {
 """The advice for each code of a problem. A problem makes the cluster unhealthy."""
 
 NOTICES: Final = {
+    "disk_short": "grow the disk, add or replace nodes, or store less; see `raftcache help disk-full`",
     "disk_outpaced": "nothing, if that disk is meant to be slower; see `raftcache help slow-disk`",
     "certificate_expires": "renew it; see `raftcache help certificates`",
     "backup_overdue": "read the output of `raftcache backup schedule`, or start it; if you have ended it on purpose: `raftcache backup expect never`",

@@ -315,8 +315,7 @@ def _pinned_findings(
 
 
 def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
-    """Yields a notice for each large pinned namespace that is outgrowing `node`: the node is short of memory, or lacks
-    the disk space for the namespace to grow by half.
+    """Yields a notice for each large pinned namespace that is outgrowing `node`'s memory or disk.
 
     Large means at least a quarter of the node's data. `names` maps the numbers of pinned namespaces to their names.
     """
@@ -326,10 +325,10 @@ def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, statu
             if number not in names or 4 * size < stored:
                 continue
             subject = f"pinned namespace {names[number]} ({size / MIB:.0f} MiB)"
-            # A node that refuses writes for lack of memory reports no free bytes, whatever its disk has.
-            if 2 * status.free_bytes < size and (status.disk_full or not status.write_refusal):
-                text = f"{subject} nears the disk space of node {name}: {status.free_bytes / MIB:.0f} MiB are left"
-                yield Finding("pinned_near_limit", text, node, replica.shard)
+            if status.disk_full or "disk_short" in status.findings.notices.values():
+                yield Finding(
+                    "pinned_near_limit", f"{subject} nears the disk space of node {name}", node, replica.shard
+                )
             if status.memory_short:
                 yield Finding("pinned_near_limit", f"{subject} nears the memory of node {name}", node, replica.shard)
 

@@ -10,5 +10,6 @@ there.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
 - `snapshots`: sends copies of checkpoints to followers that need them, and installs received ones.
 - `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.
+- `headroom`: says how much disk space should stay free for splits and compactions.
 - `backups`: makes and holds the copies of states that a backup reads.
 """

@@ -106,6 +106,16 @@ groups:
           summary: "Shards have fewer reachable, caught-up replicas than the cluster's replica count."
           description: "`raftcache help membership` says what to do."
           runbook_path: docs/operating/membership.html#shards-have-too-few-replicas
+      - alert: RaftcacheDiskShort
+        expr: >-
+          raftcache_node_disk_lacking_bytes > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk is running out of room to split or compact a shard."
+          description: "`raftcache help disk-full` says what to do."
+          runbook_path: docs/operating/disk-full.html#before-it-is-full
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0

@@ -1,0 +1,45 @@
+"""Says how much disk space a node should keep free for the work that copies a state: splits and compactions.
+
+It is the one rule behind the notice `disk_short` of `status` and `doctor`, and the alert RaftcacheDiskShort.
+"""
+
+from typing import Final
+
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.statemachine.model.slots import is_pinned
+from raftcache.statemachine.tables.namespaces import Eviction
+
+RESERVES: Final = 3
+"""An automatic split leaves about this many times `storage.disk_free_bytes_min` free."""
+EARLY_FACTOR: Final = 1.5
+"""The headroom is this many times the largest copy, so that the warning comes while that copy still fits."""
+COMPACTED_SHARE: Final = 1 / 3
+"""A database is compacted when its records take at most this share of its file."""
+SLOT_SHARE_MAX: Final = 0.8
+"""A shard is never split automatically if one slot has more than this share of its data."""
+
+
+def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
+    """Returns how many more bytes should be free on this node's disk, or 0, and the work that needs most of them.
+
+    Data that may be evicted counts as free space, because it gives way when the disk runs short.
+    """
+    metadata = registry.metadata
+    evicting = [each.number for each in metadata.namespaces.by_name.values() if each.eviction is not Eviction.NONE]
+    free, copy_bytes, work = float(env.disk_free()), 0.0, "store more data"
+    for replica in registry.replicas.values():
+        if replica.machine is None or not replica.is_open:
+            continue
+        table, size = replica.machine.namespaces, replica.space.state_bytes
+        used = {each.number: table.usage(each.number).record_bytes for each in metadata.namespaces.by_name.values()}
+        if not (total := sum(used.values())):
+            continue
+        evictable = size * sum(used[number] for number in evicting) / total
+        free += evictable
+        pinned = max((used[number] for number in used if is_pinned(number)), default=0)
+        splits = metadata.settings.split and pinned <= SLOT_SHARE_MAX * total
+        if (needed := (size - evictable) * (1 if splits else COMPACTED_SHARE)) > copy_bytes:
+            copy_bytes, work = needed, f"{'split' if splits else 'compact'} shard {replica.shard}"
+    wanted = RESERVES * env.settings.storage.disk_free_bytes_min + EARLY_FACTOR * copy_bytes
+    return max(0, int(wanted - free)), work
