@@ -297,7 +297,9 @@ class NodeProcess:
                 post=loop.call_soon_threadsafe,
                 lmdb_config=LmdbConfig(shard_bytes_max=config.storage.shard_bytes_max, open_states=self._open_states),
                 config=StateConfig(
-                    free_bytes_min=config.storage.disk_free_bytes_min, has_spare_memory=self._memory.has_spare
+                    free_bytes_min=config.storage.disk_free_bytes_min,
+                    has_memory=self._memory.has_any,
+                    has_spare_memory=self._memory.has_spare,
                 ),
                 disk=self._disk,
             )

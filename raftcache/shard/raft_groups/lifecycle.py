@@ -454,6 +454,8 @@ class ReplicaLifecycle:
             if replica.rebuilds_from_peers:
                 replica.state.refuse(replica.stopped)
             replica.state.close()
+            if replica.machine is not None:
+                replica.machine.table.free_indexes()
             self._open(replica.replica_id, replica.shard, replica.state).inherit_counters(replica)
         except SyncFailed as error:
             self._env.fatal(f"the state of shard {replica.shard}: {error}")

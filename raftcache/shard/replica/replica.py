@@ -429,6 +429,8 @@ class Replica:
 
     def replace_machine(self, machine: StateMachine) -> None:
         """Switches to a state machine restored from a snapshot. Drops the unapplied entries: the snapshot covers them."""
+        if self.machine is not None:
+            self.machine.table.free_indexes()
         self.machine = machine
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0

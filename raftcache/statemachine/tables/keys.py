@@ -22,6 +22,8 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
+from raftcache.statemachine.indexes.checksums import RecordChecksums
+from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
@@ -211,6 +213,13 @@ class KeyTable:
             if not used.keys and self.namespaces.is_dropped(namespace):
                 del self.usage[namespace]
                 self.expiries.forget(namespace)
+
+    def free_indexes(self) -> None:
+        """Frees the indexes of a table that is never used again. Its successor needs that memory, and reference cycles
+        keep the table itself until the garbage collector runs.
+        """
+        self.fingerprints, self.records.checksums = Fingerprints(self.records, [], []), RecordChecksums()
+        self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(), {}, {}
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 

@@ -33,8 +33,12 @@ STEP_RECORDS: Final = 16 * BLOCK_KEYS
 class StateIndexes:
     """The indexes of one stored state, until a `StateMachine` takes them over. Call `begin`, and then `add`."""
 
-    def __init__(self, has_memory: Callable[[], bool] = lambda: True) -> None:
-        """The indexes are abandoned as soon as `has_memory` returns False."""
+    def __init__(
+        self, *, is_wanted: Callable[[], bool] = lambda: True, has_memory: Callable[[], bool] = lambda: True
+    ) -> None:
+        """All indexes are abandoned once `is_wanted` returns False. Once `has_memory` does, only the eviction orders
+        are: a running replica can rebuild them, and evict meanwhile.
+        """
         self.abandoned = False
         self.count = 0
         """The number of records that were added."""
@@ -43,6 +47,7 @@ class StateIndexes:
         self.fingerprints: list[str] = []
         self.expiries = ExpiryIndex()
         self.eviction_policies: dict[int, EvictionPolicy] = {}
+        self._is_wanted = is_wanted
         self._has_memory = has_memory
         self._record_count = self._revision = 0
 
@@ -73,11 +78,11 @@ class StateIndexes:
 
     def add(self, records: list[tuple[bytes, bytes]]) -> None:
         """Indexes the next `(record key, record)` of the data table, in key order. The records need no values."""
-        if self.abandoned or not self._has_memory():
-            self.abandoned = True
-            self.checksums, self.expiries = RecordChecksums(), ExpiryIndex()
-            self.block_starts, self.fingerprints, self.eviction_policies = [], [], {}
+        if self.abandoned or not self._is_wanted():
+            self.abandon()
             return
+        if self.eviction_policies and not self._has_memory():
+            self.eviction_policies = {}
         starts, prints = blocks_of(records[0][0] if self.count else TABLE_DATA, [key for key, _ in records])
         self.block_starts += starts
         self.fingerprints += prints
@@ -87,6 +92,12 @@ class StateIndexes:
                 self.checksums.add(record_key, record)
                 if record[1] or self.eviction_policies:
                     self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
+
+    def abandon(self) -> None:
+        """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
+        self.abandoned = True
+        self.checksums, self.expiries = RecordChecksums(), ExpiryIndex()
+        self.block_starts, self.fingerprints, self.eviction_policies = [], [], {}
 
     def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:
         """Adds a key to the expiry index and to its namespace's eviction order, if it belongs there."""

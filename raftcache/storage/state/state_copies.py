@@ -36,6 +36,8 @@ class StateConfig:
     """
     free_bytes_min: int = StorageSection().disk_free_bytes_min
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
+    has_memory: Callable[[], bool] = lambda: True
+    """Returns whether indexes may take more memory without endangering the process."""
     has_spare_memory: Callable[[], bool] = lambda: True
     """Returns whether the indexes of a snapshot may take more memory, beside those of the state that it will replace."""
 
@@ -52,7 +54,7 @@ class StateCopies:
         verifier: StateVerifier,
         tasks: StateTasks,
         config: StateConfig,
-        has_memory: Callable[[], bool],
+        new_indexes: Callable[[], StateIndexes],
     ) -> None:
         self._directory = directory
         self._disk = disk
@@ -60,7 +62,7 @@ class StateCopies:
         self._verifier = verifier
         self._tasks = tasks
         self._config = config
-        self._has_memory = has_memory
+        self._new_indexes = new_indexes
         self._copying = False
         self._drafts = 0
         """Counts the snapshot files created so far, to give each a unique name."""
@@ -241,7 +243,7 @@ class StateCopies:
 
         It passes the finished snapshot to `on_done`. After a failure it deletes the draft and passes the error.
         """
-        indexes = StateIndexes(self._has_memory)
+        indexes = self._new_indexes()
 
         def check(task: BackgroundTask) -> Checkpoint:
             expected = seal(task)
@@ -253,6 +255,7 @@ class StateCopies:
             if isinstance(result, Checkpoint):
                 on_done(SnapshotFile(self._disk, draft, result, indexes, self._tasks.remove))
             else:
+                indexes.abandon()
                 self._discard(draft)
                 on_done(result)
 

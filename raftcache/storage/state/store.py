@@ -90,6 +90,7 @@ class StateStore:
         self._disk = disk
         self._live = live
         self._verifier = verifier
+        self._config = config
         self._tasks = StateTasks(directory, disk, background, post)
         self._writer = ManifestWriter(disk, directory)
         self.state_copies = StateCopies(
@@ -99,7 +100,7 @@ class StateStore:
             verifier=verifier,
             tasks=self._tasks,
             config=config,
-            has_memory=lambda: not (self.is_open or self.needs_verification) or config.has_spare_memory(),
+            new_indexes=partial(StateIndexes, is_wanted=self._may_index_copy, has_memory=config.has_memory),
         )
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
@@ -480,11 +481,13 @@ class StateStore:
         page cache in advance.
         """
         manifest, retained = self._require_manifest(), self._retained
-        self._building = indexes = StateIndexes() if retained is None else None
+        self._building = indexes = StateIndexes(has_memory=self._config.has_memory) if retained is None else None
 
         def done(error: RaftCacheError | None) -> None:
             if self._building is indexes:
                 self._building = None
+            if indexes is not None and error is not None:
+                indexes.abandon()
             if retained is not self._retained:
                 error = Unavailable("the checkpoint was replaced while it was being verified")
             elif indexes is not None and (error is None or isinstance(error, Corruption)):
@@ -564,6 +567,10 @@ class StateStore:
         checkpoint, retained = self._require_manifest().checkpoint, self._retained
         assert retained is not None, f"{self.directory} has no open state to copy"
         self.state_copies.begin_snapshot(checkpoint, retained, on_done, uses_reserve=uses_reserve)
+
+    def _may_index_copy(self) -> bool:
+        """Returns whether a snapshot's indexes may grow: they are the replica's only ones, or both fit into memory."""
+        return not (self.is_open or self.needs_verification) or self._config.has_spare_memory()
 
     def install(self, meta: SnapshotMeta) -> Records | None:
         """Durably replaces the replica's database by the received snapshot `meta`, opens it, and returns its records.

@@ -7,6 +7,7 @@ import pytest
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
+from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.operations import GetResult, WriteResult
 from raftcache.storage.state.store import OnDone, StateStore
@@ -143,3 +144,15 @@ def test_shards_are_verified_one_after_the_other(monkeypatch: pytest.MonkeyPatch
     assert isinstance(early.result, RaftCacheError)
     held.release(nodes)
     assert b"kept" == value(nodes, node)
+
+
+@pytest.mark.parametrize(("free_mib", "workers"), [(100, 1), (300, 2), (4000, 4)])
+def test_verifications_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, free_mib: int, workers: int) -> None:
+    """It limits how many run at once, and how much page cache they fill together."""
+    node = InProcessCluster(1, shards=4).lead()
+    node.crash()
+    held, node.memory_free = HeldVerifications(monkeypatch), free_mib << 20
+    monkeypatch.setattr(cluster, "Env", partial(Env, cores=16))
+    node.start()
+    assert workers == len(held.waiting)
+    assert 0 < sum(cache_bytes for *_, cache_bytes in held.waiting) <= node.memory_free // 4

@@ -12,6 +12,7 @@ from raftcache.server.metric_samples import _sample_replica
 from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.rpc.messages import TransferLeaderRequest
 from raftcache.statemachine.operations import WriteResult
+from raftcache.storage.state.store import StateStore
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.replica_state import (
@@ -178,13 +179,15 @@ def test_replica_that_waits_for_a_snapshot_is_reported_once_and_is_not_ready() -
     assert ["states"] == unready(nodes[2])
 
 
-def test_verifying_replica_is_waited_for() -> None:
+def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A verifying replica is reported, and is neither replaced nor given the leadership, however long it takes."""
     nodes = InProcessCluster()
     write(nodes, nodes.make_leader(nodes[1]), b"v")
     restart_verifying(nodes[2])
     nodes.tick(30)
     assert {"replica_verifying"} == set(findings(nodes))
+    monkeypatch.setattr(StateStore, "verified_percent", 42)
+    assert "is verifying its state: 42 % done" in findings(nodes)["replica_verifying"]
     assert "states" in unready(nodes[2])
     assert _sample_replica(nodes[2].replica()).verifying
     # The balancer replaces only stopped replicas, and moves none in a shard whose voters are not all live.

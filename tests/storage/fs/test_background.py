@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from raftcache.storage.fs.background import (
+    POSTED_STEPS_MAX,
     BackgroundRunner,
     BackgroundTask,
     BackgroundTasks,
@@ -110,3 +111,39 @@ def test_cancel_returns_if_the_outcome_could_not_be_posted() -> None:
     cancelling.start()
     cancelling.join(10)
     assert not cancelling.is_alive()
+
+
+def test_steps_run_on_the_loop_before_the_continuation(loop: Loop, background: BackgroundRunner) -> None:
+    """They keep their order."""
+    seen: list[tuple[int, threading.Thread]] = []
+
+    def step(number: int) -> Continuation:
+        return lambda: seen.append((number, threading.current_thread()))
+
+    def work(task: BackgroundTask) -> Continuation:
+        for number in range(9):
+            task.call_on_loop(step(number))
+        return step(9)
+
+    background.start("test", work)
+    loop.run_until(lambda: len(seen) == 10)
+    assert [(number, threading.current_thread()) for number in range(10)] == seen
+
+
+def test_task_waits_for_a_busy_loop_until_it_is_cancelled() -> None:
+    """Its steps do not pile up, the cancel does not deadlock, and no step runs after it."""
+    posted, seen, is_ahead = list[Continuation](), list[int](), threading.Event()
+
+    def work(task: BackgroundTask) -> Continuation:
+        for _ in range(100):
+            task.call_on_loop(lambda: seen.append(1))
+            if len(posted) == POSTED_STEPS_MAX:
+                is_ahead.set()
+        return do_nothing
+
+    task = ThreadRunner(posted.append).start("test", work)
+    assert is_ahead.wait(60)
+    task.cancel()
+    for callback in posted:
+        callback()
+    assert (POSTED_STEPS_MAX + 1, []) == (len(posted), seen)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, StateIndexes
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.background import BackgroundTask
@@ -151,6 +152,31 @@ def test_start_gives_lmdb_no_damaged_page(home: Home, filler: bytes) -> None:
             replica.verify()
             outcomes.add(replica.get(b"later"))
     assert {"refused", b"value"} == outcomes
+
+
+@pytest.mark.slow
+def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
+    """They equal those that are read from the records, and the progress rises meanwhile."""
+    replica = Replica(home).bootstrap()
+    for step in range(4):
+        replica.put_many({b"\n\xff%d %d" % (step, key): bytes(600) for key in range(STEP_RECORDS)})
+    replica.checkpoint()
+    store, outcomes, percents = replica.store, list[RaftCacheError | None](), set[int]()
+    store.close()
+    store.begin_verification(outcomes.append)
+
+    def has_ended() -> bool:
+        percents.add(store.verified_percent)
+        return bool(outcomes)
+
+    home.loop.run_until(has_ended)
+    assert ([None], {0, 25, 50, 75, 100}) == (outcomes, percents)
+    records, found = store.open(), store.take_indexes()
+    assert records is not None
+    assert found is not None
+    expected = StateIndexes.read(records)
+    assert (expected.block_starts, expected.fingerprints) == (found.block_starts, found.fingerprints)
+    assert expected.checksums._buckets == found.checksums._buckets
 
 
 def test_verifier_that_hangs_is_ended_with_its_replica(

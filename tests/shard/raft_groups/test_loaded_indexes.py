@@ -1,0 +1,178 @@
+"""However a replica gets its state, the verification supplies all its indexes, and it never holds two sets for long."""
+
+import gc
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from raftcache.shard.rpc.messages import EVICTION_ORDER
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.model.layout import data_prefix
+from raftcache.statemachine.operations import Delete
+from raftcache.statemachine.scrub import LiveStateCheck
+from raftcache.statemachine.tables.state_indexes import StateIndexes
+from tests.framework.eviction.cache import CACHE, Cache, table_of
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.nodes import cluster
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
+from tests.framework.nodes.replica_state import checkpoint
+
+KEYS = [b"key%02d" % number for number in range(40)]
+
+
+def filled(monkeypatch: pytest.MonkeyPatch, policy: str = "lru", **memory: bool) -> tuple[Cache, InProcessNode]:
+    """Returns a cache whose first keys have been read, and a follower that has all keys in its checkpoint."""
+    profile = EngineProfile(verifies_quickly=False, **memory)
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+    cache = Cache(InProcessCluster(3), policy, keys_max=100)
+    cache.nodes.tick(2)
+    cache.put(KEYS, ttl_ms=3_600_000)
+    cache.read(KEYS[:10])
+    cache.nodes.tick(3)
+    follower = next(node for node in cache.nodes if node is not cache.nodes.lead())
+    checkpoint(cache.nodes, follower)
+    return cache, follower
+
+
+def restart(nodes: InProcessCluster, node: InProcessNode) -> None:
+    node.crash()
+    node.start()
+
+
+def rebuild(nodes: InProcessCluster, node: InProcessNode) -> None:
+    replica = node.replica()
+    node.engine.lifecycle.rebuild(replica, "a test")
+    nodes.until(lambda: node.replica() is not replica, "the replica to reopen")
+
+
+def compact(nodes: InProcessCluster, node: InProcessNode) -> None:
+    node.engine.compactor.request(node.replica())
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "the compaction")
+
+
+def fetch_snapshot(nodes: InProcessCluster, node: InProcessNode) -> None:
+    leader = nodes.lead()
+    nodes.isolate(node)
+    nodes.tick(25)
+    nodes.put(leader, b"missed")
+    checkpoint(nodes, leader)
+    nodes.tick(3)
+    nodes.heal()
+    nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the snapshot")
+
+
+Load = Callable[[InProcessCluster, InProcessNode], None]
+
+
+def settle(nodes: InProcessCluster) -> None:
+    nodes.until(nodes.caught_up, "the replica to catch up")
+    nodes.tick(5)
+
+
+def assert_indexed(node: InProcessNode) -> None:
+    table = table_of(node)
+    assert KEYS[10:] + KEYS[:10] == table.eviction_policies[CACHE].victims(100)
+    scrub = LiveStateCheck(table)
+    scrub.step()
+    assert scrub.is_complete
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("load", [restart, rebuild, compact, fetch_snapshot])
+def test_loaded_replica_reads_no_record(monkeypatch: pytest.MonkeyPatch, load: Load) -> None:
+    """Not even the copy of its leader's eviction order looks a key up."""
+    cache, node = filled(monkeypatch)
+    read: list[bytes] = []
+    with monkeypatch.context() as patch:
+        patch.delattr(StateIndexes, "read")
+        for name in ("get", "scan", "keys"):
+            method = getattr(Memtable, name)
+            patch.setattr(Memtable, name, lambda *args, method=method: read.append(args[1]) or method(*args))
+        load(cache.nodes, node)
+        settle(cache.nodes)
+    assert [] == [key for key in read if key.startswith(data_prefix(CACHE))]
+    assert_indexed(node)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spare", [True, False])
+@pytest.mark.parametrize("load", [compact, fetch_snapshot])
+def test_copy_is_indexed_after_the_switch_if_memory_is_short(
+    monkeypatch: pytest.MonkeyPatch, load: Load, spare: bool
+) -> None:
+    """Only then is it verified twice."""
+    cache, node = filled(monkeypatch, has_spare_memory=spare)
+    before = len(node.observer.of("state_verified"))
+    load(cache.nodes, node)
+    settle(cache.nodes)
+    assert before + (not spare) == len(node.observer.of("state_verified"))
+    assert "state_lost" not in node.observer.names()
+    assert_indexed(node)
+
+
+def test_replica_follows_the_log_while_it_indexes_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise its leader would send one snapshot after another, and each would cancel the verification."""
+    cache, node = filled(monkeypatch, has_spare_memory=False)
+    monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
+    fetch_snapshot(cache.nodes, node)
+    cache.put([b"later"])
+    cache.nodes.tick(30)
+    assert (True, 1) == (node.replica().is_verifying, len(node.observer.of("snapshot_installed")))
+    assert cache.nodes.lead().replica().raft.last_index == node.replica().raft.last_index
+
+
+@pytest.fixture
+def without_garbage_collector() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.usefixtures("without_garbage_collector")
+@pytest.mark.parametrize("load", [rebuild, compact, fetch_snapshot])
+@pytest.mark.parametrize("spare", [True, False])
+def test_replaced_indexes_are_freed(monkeypatch: pytest.MonkeyPatch, load: Load, spare: bool) -> None:
+    """That waits neither for the next verification nor for the garbage collector, which seldom runs in a node."""
+    cache, node = filled(monkeypatch, has_spare_memory=spare)
+    load(cache.nodes, node)
+    settle(cache.nodes)
+    node.observer.events.clear()
+    monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
+    table = table_of(node)
+    indexes = [
+        weakref.ref(each)
+        for each in (table.expiries, table.fingerprints, table.records.checksums, table.eviction_policies[CACHE])
+    ]
+    load(cache.nodes, node)
+    cache.nodes.tick(3)
+    assert [None] * 4 == [each() for each in indexes]
+
+
+def test_start_without_memory_leaves_the_eviction_order_to_the_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node whose order does not fit must start, because only then can it evict."""
+    cache, node = filled(monkeypatch, has_memory=False)
+    restart(cache.nodes, node)
+    settle(cache.nodes)
+    assert not table_of(node).eviction_policies[CACHE].is_loaded
+    assert_indexed(node)
+
+
+@pytest.mark.parametrize("policy", ["lru", "s3fifo"])
+def test_loaded_order_follows_the_log_and_waits_for_its_peer(monkeypatch: pytest.MonkeyPatch, policy: str) -> None:
+    """No key is evicted for its age while a peer may yet report it as used. Without a response, the age decides."""
+    cache, node = filled(monkeypatch, policy)
+    nodes = cache.nodes
+    cache.put([KEYS[0], b"new"])
+    nodes.ask(nodes.lead(), Delete(KEYS[1], namespace=CACHE))
+    nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number
+    restart(nodes, node)
+    nodes.until(lambda: bool(nodes.held), "the request for the order")
+    order = table_of(node).eviction_policies[CACHE]
+    assert [] == order.victims(100)
+    nodes.until(lambda: order.complete, "the requests to time out")
+    assert [*KEYS[2:], KEYS[0], b"new"] == order.victims(100)
