@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 from faults.nemeses import NEMESES
 from faults.system import namespace
 from faults.system.disks import DiskFailed, Loop, Thin
+from tests.framework.resources import NotTested, drop_pages
 
 
 def _root() -> str:
@@ -82,10 +84,29 @@ def _packet_filter() -> str:
     return done.stderr.strip().partition("\n")[0] if done.returncode else ""
 
 
+def _page_out() -> str:
+    """Tries to drop another process's pages from the page cache. Returns why it does not work here, or an empty string."""
+    program = "import mmap; file = open('data.mdb', 'r+b'); pages = mmap.mmap(file.fileno(), 0); print(); input()"
+    with tempfile.TemporaryDirectory(prefix="raftcache-doctor-") as folder:
+        Path(folder, "data.mdb").write_bytes(b"x")
+        command = [sys.executable, "-uc", program]
+        with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            assert process.stdout is not None
+            try:
+                process.stdout.readline()
+                drop_pages(process.pid)
+            except (NotTested, OSError) as error:
+                return _root() or str(error)
+            finally:
+                process.kill()
+    return ""
+
+
 CAPABILITIES: dict[str, Callable[[], str]] = {
     "power-cut": _power_cut,
     "thin-disk": _thin_disk,
     "packet-filter": _packet_filter,
+    "page-out": _page_out,
 }
 """The capabilities that a nemesis may need. Each has a probe that returns why it is missing, or an empty string."""
 

@@ -33,6 +33,7 @@ DISPLAY_SECONDS = 10.0
 OK, VIOLATION, UNKNOWN = 0, 1, 2
 OPENING = (
     ("", "kill-pause-partition", False),
+    ("", "cold-pages", False),
     ("database", "convert", False),
     ("database", "flush", False),
     ("database", "lost-write", True),

@@ -4,11 +4,14 @@ from pathlib import Path
 
 import pytest
 
+from faults import doctor
 from faults.checkers.collections.queues import LOST
 from faults.checkers.linearizability.models import expectation
 from faults.history import read_history
+from faults.nemeses.shortage import COLD_PAGES
 from faults.runner import Plan, outcome, run
 from faults.workloads.redis_lists import WAYS
+from tests.framework.resources import NotTested, small_disk
 
 SECONDS = 10.0
 SEED = 20_261_123
@@ -121,3 +124,14 @@ def test_stale_cache_hits_are_caught(tmp_path: Path, bug: str) -> None:
     facts = run(Plan("client-cache", "none", SEED, 4 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
     (verdict,) = [each for each in facts.verdicts if each.checker == "register"]
     assert "hit" in [op.extra.get("cache") for op in verdict.counterexample], verdict.reason
+
+
+@pytest.mark.long
+def test_dropped_pages_are_read_again(tmp_path: Path) -> None:
+    """The nemesis makes the keys of the clients cold, and they stay linearizable."""
+    if why := doctor.CAPABILITIES["page-out"]():
+        raise NotTested(why)
+    with small_disk(tmp_path / "disk", 1 << 30) as disk:  # The temporary directory may be a tmpfs.
+        facts = run(Plan("register", "cold-pages", SEED, SECONDS, disk / "run"), lambda text: None)
+    assert "ok" == outcome(facts).kind, outcome(facts).reason
+    assert facts.counts[COLD_PAGES] > facts.counts["page drops"] / 2

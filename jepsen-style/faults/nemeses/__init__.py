@@ -8,7 +8,7 @@
 - `links`: slow, narrow, flaky and refused connections.
 - `timing`: slow syncs, stalled event loops and jumping clocks.
 - `disks`: power cuts, failing disks and full disks.
-- `shortage`: a leader that lacks disk space, disk speed or memory.
+- `shortage`: nodes that lack disk space, disk speed or memory, or whose pages are not cached.
 - `damage`: corrupted files, and old or empty data directories.
 - `membership`: nodes that join and leave, and leader transfers.
 - `splits`: shards that are split, also amid crashes, partitions and cancels.

@@ -1,17 +1,23 @@
-"""Nodes that are short of disk space, disk speed or memory. These faults also check the reaction, so they run alone."""
+"""Nodes that are short of disk space, disk speed or memory. The faults that also check the reaction run alone."""
 
 import asyncio
+import contextlib
+import mmap
 from collections.abc import AsyncIterator
 
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
 from faults.system.disks import Loop
 from faults.system.processes import Node, became_true
+from tests.framework.resources import drop_pages, loop_read_bytes
 
 REACTION_SECONDS = 20.0
 """How long a node may take to react. It needs about a second, but a busy machine must not fail the run."""
 POLL_SECONDS = 0.2
 MEMORY_MIB = 512
+COLD_PAGES = "cold pages read"
+DROP_PAUSE_SECONDS = 0.05
+"""The pause between two drops of a node's pages. A workload has so few that it soon has them all back."""
 
 
 async def _leader(context: NemesisContext) -> Node:
@@ -81,3 +87,29 @@ async def memory_full(context: NemesisContext) -> AsyncIterator[str]:
     finally:
         await victim.try_command("ballast", mib=0)
         await _recovers(context, victim, "memory")
+
+
+# The scrub is off, because its reads would count too.
+@nemesis("cold-pages", needs=("page-out",), settings={"storage.scrub_bytes_per_second": 0}, reaches=(COLD_PAGES,))
+async def cold_pages(context: NemesisContext) -> AsyncIterator[str]:
+    """Again and again, nodes write their memtables to LMDB, and lose its pages from the page cache."""
+    victims, healed = context.some(context.random.randint(1, len(context.nodes))), asyncio.Event()
+    async with asyncio.TaskGroup() as tasks:
+        for node in victims:
+            tasks.create_task(_keep_cold(context, node, healed), name=f"drop the pages of {node.name}")
+        try:
+            yield ", ".join(node.name for node in victims)
+        finally:
+            healed.set()
+
+
+async def _keep_cold(context: NemesisContext, node: Node, healed: asyncio.Event) -> None:
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Another nemesis may remove the node.
+        while not healed.is_set() and node.process is not None and node.up:
+            # The keys of a workload are written so often that they would always be read from the memtable.
+            await node.try_command("write memtables")
+            await asyncio.to_thread(drop_pages, node.process.pid)
+            before = loop_read_bytes(node.process.pid)
+            await asyncio.sleep(DROP_PAUSE_SECONDS)
+            pages = (loop_read_bytes(node.process.pid) - before) // mmap.PAGESIZE
+            context.counts.update({"page drops": 1, COLD_PAGES: pages})

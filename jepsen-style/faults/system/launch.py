@@ -118,6 +118,8 @@ class FaultHooks:
             case "stall":
                 if self.loop is not None:
                     self.loop.call_soon_threadsafe(time.sleep, request["ms"] / 1000)
+            case "write memtables":
+                self._on_loop(self._write_memtables)
             case "route":
                 self.set_routes(request["routes"])
             case "states":
@@ -147,6 +149,14 @@ class FaultHooks:
 
         self.loop.call_soon_threadsafe(run)
         return response.result(RESPONSE_SECONDS)
+
+    def _write_memtables(self) -> list[dict[str, Any]]:
+        """Starts to write each memtable to LMDB, as if it were full. It must run on the node's event loop."""
+        if self.node is not None and (engine := self.node.engine) is not None:
+            for replica in list(engine.replicas.values()):
+                if replica.machine is not None and not replica.stopped and replica.machine.write_back.unstored_bytes:
+                    engine.flusher._store(replica)
+        return []
 
     def _states(self) -> list[dict[str, Any]]:
         """Returns the applied index, role and state hash of each running replica. It must run on the node's event
