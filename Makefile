@@ -277,7 +277,7 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-collections bench-details soak: NATIVE ?= 1
+bench bench-collections bench-details bench-cold bench-recovery soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
@@ -294,6 +294,14 @@ bench-publish: setup ## Write the figures of the last runs of these two into the
 # make bench-details BENCH_ARGS="--runs 5 --only batches"
 bench-details: native-tree ## Measure batches, transactions, many shards, latency under load and more.
 	$(DETAILS)
+
+# make bench-cold BENCH_ARGS="--only strings kvrocks"      runs two parts; `--tree DIR` measures another tree
+bench-cold: native-tree ## Measure data larger than memory beside Kvrocks (needs root).
+	$(RUN) -m benchmarks.cold.comparison --output $(RESULTS)/cold-$$(date +%FT%H%M) $(BENCH_ARGS)
+
+# make bench-recovery BENCH_ARGS="--megabytes 200"         takes a smaller database
+bench-recovery: native-tree ## Take 4 GB through crashes, a lost disk and a backup (needs root).
+	$(RUN) -m benchmarks.cold.recovery --output $(RESULTS)/recovery-$$(date +%FT%H%M) $(BENCH_ARGS)
 
 # make soak MINUTES=30
 soak: native-tree ## Check that memory and latency stay flat under a long load (30 minutes).

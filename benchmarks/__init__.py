@@ -3,6 +3,7 @@
 - `overview`: the program behind `make bench`, whose results the documents show.
 - `run`: the program behind `make bench-details`.
 - `suite`: the parts that `run` runs.
+- `cold`: the runs with more data than memory.
 - `features`: programs that each measure one feature.
 - `operations`: programs that each measure an operation on a cluster.
 - `cpu`: programs that measure CPU time.

@@ -2,7 +2,7 @@
 
 - `systems`: fresh clusters of raftcache and of etcd, behind one interface.
 - `valkey`: a Valkey server, alone, with replicas, or with those and a Sentinel.
-- `programs`: checks that etcd and Valkey are installed, and says how to install them.
+- `programs`: checks that etcd, Valkey and Kvrocks are installed, and says how to install them.
 - `measurement`: the record of one load, and the summary of several runs.
 - `statistics`: percentiles, medians and ratios.
 - `usage`: CPU time, memory and disk space, read from the operating system.

@@ -42,6 +42,9 @@ ETCD = Program(
 )
 VALKEY_SERVER = Program("valkey-server", "9", _INSTALL_VALKEY)
 VALKEY_BENCHMARK = Program("valkey-benchmark", "9", _INSTALL_VALKEY)
+KVROCKS = Program(
+    "kvrocks", "2", "Run `micromamba create -p DIR -c conda-forge kvrocks=2`, and put DIR/bin on the path."
+)
 PERF = Program("perf", "", "On Debian, run `apt install linux-perf`.")
 HAPROXY = Program("haproxy", "", "On Debian, run `apt install haproxy`.")
 REDIS_LIBRARIES = Program(

@@ -38,6 +38,11 @@ def parse_written_bytes(io: str) -> int:
     return int(dict(line.split(": ") for line in io.splitlines())["wchar"])
 
 
+def parse_read_bytes(io: str) -> int:
+    """Returns the bytes that were read from disks, from the text of the `io` file of a process or thread."""
+    return int(dict(line.split(": ") for line in io.splitlines())["read_bytes"])
+
+
 def parse_memory(status: str) -> Memory:
     """Parses the resident memory from the text of `/proc/<pid>/status`."""
     found = dict(line.split(":", 1) for line in status.splitlines() if line.startswith("Rss"))
@@ -86,6 +91,11 @@ def cpu_seconds(pid: int) -> float:
 def written_bytes(pid: int) -> int:
     """Returns the bytes that a process and all its descendants, running or ended, have passed to write calls."""
     return int(_tree_total(pid, "io", parse_written_bytes))
+
+
+def read_bytes(pid: int) -> int:
+    """Returns the bytes that a process and all its descendants, running or ended, have read from disks."""
+    return int(_tree_total(pid, "io", parse_read_bytes))
 
 
 def major_faults(pid: int) -> int:

@@ -1,0 +1,10 @@
+"""Runs with more data than memory. They need root.
+
+- `comparison`: the program behind `make bench-cold`, which measures raftcache beside Kvrocks on slow disks.
+- `recovery`: the program behind `make bench-recovery`, which takes a large database through failures and a backup.
+- `program`: the options, the results file and the exit status of both.
+- `servers`: raftcache and Kvrocks with limited memory.
+- `phases`: records elections, probes, errors, memory and disk space for each phase of a run.
+- `clients`: Redis clients that check every reply.
+- `dataset`: the keys and values, and the record of which writes were acknowledged.
+"""

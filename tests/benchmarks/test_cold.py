@@ -1,0 +1,69 @@
+"""The runs with more data than memory notice what must fail them."""
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from benchmarks.cold.dataset import Overwrites, key_of, value_of
+from benchmarks.cold.phases import Phase
+from benchmarks.run import TOP
+
+OLD, NEW, FOREIGN = value_of(0), value_of(0, overwritten=True), value_of(1)
+
+
+def accepted(writes: Overwrites) -> list[bytes | None]:
+    """Returns the values that a read of the first key may find."""
+    return [found for found in (None, OLD, NEW, FOREIGN) if not writes.read([0]).check([found])]
+
+
+@pytest.mark.parametrize(("keys", "before"), [(5, OLD), (0, None)], ids=["overwrite", "new key"])
+def test_acknowledged_write_must_be_read(keys: int, before: bytes | None) -> None:
+    """Until then a read may find either value, even if its reply comes later."""
+    writes = Overwrites(keys)
+    assert [before] == accepted(writes)
+    write, concurrent = writes.write(), writes.read([0])
+    assert [before, NEW] == accepted(writes)
+    write.check([b"OK"])
+    assert [NEW] == accepted(writes)
+    assert [] == concurrent.check([before])
+
+
+def test_each_key_is_written_once_and_checked() -> None:
+    """A second write would hide the loss of the first."""
+    writes, keys = Overwrites(150), [key_of(number) for number in range(250)]
+    assert keys == sorted(writes.write().commands[0][1] for _ in keys)
+    for reads in (writes.read_all(), writes.read_overwritten()):
+        assert keys == [key for read in reads for key in read.check([FOREIGN[1:]] * len(read.commands))]
+
+
+@pytest.mark.parametrize(
+    ("finding", "is_excused"),
+    [
+        ({"elections": 1}, True),
+        ({"failed_probes": ["n1/livez"]}, True),
+        ({"errors": Counter(["UNCERTAIN"])}, True),
+        ({"wrong_keys": ["key"]}, False),
+        ({"oom_kills": 1}, False),
+    ],
+)
+def test_outage_excuses_only_unavailability(finding: dict[str, object], is_excused: bool) -> None:
+    """Without an outage, each finding fails the run."""
+    assert 1 == len(Phase(name="load", leader_transfers=1, **finding).problems())
+    assert is_excused == (not Phase(name="kill", has_outage=True, **finding).problems())
+
+
+@pytest.mark.long
+def test_small_recovery_run_loses_nothing(tmp_path: Path) -> None:
+    """It sees the outage that it causes, and its canary. Other elections and probes depend on the machine's speed."""
+    options = ["--megabytes", "5", "--seconds", "1", "--directory", tmp_path, "--output", tmp_path]
+    subprocess.run([sys.executable, "-m", "benchmarks.cold.recovery", *options], cwd=TOP, check=False)
+    results = json.loads((tmp_path / "results.json").read_text())
+    if results["skipped"]:
+        pytest.skip(results["skipped"][0])
+    figures = {each["figure"]: each["measured"] for each in results["figures"]}
+    assert (0, 1) == (figures["wrong or lost values"], figures["writes undone on purpose, and found"])
+    assert all(each["elections"] and each["errors"] for each in results["phases"] if each["has_outage"])
