@@ -88,8 +88,8 @@ default of 5 ms would add as much time as a whole batch of writes takes.
 """
 GARBAGE_THRESHOLDS = (10_000, 5, 400)
 """The thresholds of Python's garbage collector. With the defaults (700, 10, 10) it takes up to a tenth of a busy node's
-CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. Rare collections are
-enough, because a node creates hardly any reference cycles.
+CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. Requests create no
+reference cycles, and `MemoryMonitor.collect_garbage_if_due` frees those of long-lived objects.
 
 A collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms.
 """
@@ -387,11 +387,11 @@ class NodeProcess:
             on_stall=lambda lag_ns: observer.event("loop_stalled", seconds=lag_ns / NS_PER_SECOND),
         )
         try:
-            node.open()
-            self._opened = True
-            # What recovery built lives as long as the process: the garbage collector may skip it.
+            # The garbage collector may skip what lives as long as the process. That excludes the replicas.
             gc.collect()
             gc.freeze()
+            node.open()
+            self._opened = True
             gc.set_threshold(*GARBAGE_THRESHOLDS)
             # Count after recovery, because the descriptors that it opened are not available to clients.
             for_clients = open_files.for_clients(self._files_max)
@@ -486,11 +486,12 @@ class NodeProcess:
             await shared.stop(LISTENER_GRACE_SECONDS)
 
     async def _serve_until_stopped(self, node: Node, health: HealthService, shared: ListenerGroup) -> None:
-        """Keeps the gRPC health status and the shared listeners up to date, until the node is told to stop."""
+        """Updates the gRPC health status and the shared listeners, and frees memory, until the node is told to stop."""
         while not self._stopping.is_set():
             checks = readiness_checks(node, draining=self._draining, users=self._access.authorizer.state)
             health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
             await self._update_shared_listeners(node, shared)
+            self._memory.collect_garbage_if_due(time.thread_time_ns)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):
                     await self._stopping.wait()

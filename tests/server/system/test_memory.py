@@ -1,6 +1,7 @@
 """The memory limit, from files laid out as the kernel's are, and the buffers that follow from it."""
 
 import errno
+import itertools
 import mmap
 from pathlib import Path
 from unittest.mock import patch
@@ -98,3 +99,20 @@ def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
     check(small)
     assert 64 * MIB == fit_to_memory(load(flags={"storage.memtable_bytes": "1GiB"}), 256 * MIB).storage.memtable_bytes
     check(fit_to_memory(load(flags={"limits.batch_reply_bytes_max": "64MiB"}), 256 * MIB))
+
+
+@pytest.mark.parametrize(
+    ("limit_mib", "cost_ms", "seconds"), [(300, 0, [10, 20, 30, 40]), (300, 3, [10, 40]), (150, 200, [10, 30])]
+)
+def test_garbage_is_collected_as_often_as_its_cost_allows(
+    tmp_path: Path, limit_mib: int, cost_ms: int, seconds: list[int]
+) -> None:
+    """A costly collection is repeated later, unless memory is short. Each returns the free memory to the kernel."""
+    clock, cpu_ns, collected = ManualClock(), itertools.count(0, cost_ms * 1_000_000), []
+    memory = MemoryMonitor(limit_mib * MIB, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    with patch("gc.collect") as collect, patch("ctypes.CDLL") as libc:
+        for second in range(1, 41):
+            clock.advance_ns(NS_PER_SECOND)
+            memory.collect_garbage_if_due(cpu_ns.__next__)
+            collected += [second] * (collect.call_count - len(collected))
+    assert (seconds, len(seconds)) == (collected, libc().malloc_trim.call_count)
