@@ -1,6 +1,7 @@
 """Programs that each measure one feature.
 
 - `access_control`: what signed-in clients cost, and how fast many of them sign in.
+- `ageing`: whether memory and files stop growing under hours of churn.
 - `background_refresh`: how many waits `@cached(refresh="background")` saves, and how many runs it adds.
 - `capacity`: the costs from which a cluster is sized.
 - `client_cache`: how fast reads from a client's own memory are, and what writers pay.
