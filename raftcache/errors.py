@@ -413,6 +413,12 @@ class CollectionChanged(Overloaded):
     case = "COLLECTION_CHANGED"
 
 
+class NotCached(Overloaded):
+    """A read needs pages that are not in the page cache, and has requested them. The node runs it again."""
+
+    case = "NOT_CACHED"
+
+
 class Contended(Overloaded):
     """The leader has given up on Redis commands because other clients kept changing their keys."""
 

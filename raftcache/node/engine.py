@@ -197,8 +197,8 @@ class Engine:
             self.space_guard,
             self.snapshots,
         )
-        self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
-        self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
+        self.page_gc = PageGc(env, self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
+        self.namespace_gc = NamespaceGc(env, self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_sync = NamespaceSync(
             env, self.registry, self.space_guard, self.internal_proposals, self.replicated_metadata
         )
@@ -371,12 +371,15 @@ class Engine:
 
     def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
         """Recounts the bytes of entries that wait to be applied, in the `touched` replicas and those that are queued
-        for the next turn.
+        for later.
         """
         self._unapplied_bytes = 0
         for replica in touched.values():
             self._unapplied_bytes += replica.unapplied_bytes
         for replica in self.ready_queue.next_turn.values():
+            if replica.replica_id not in touched:
+                self._unapplied_bytes += replica.unapplied_bytes
+        for replica in self.ready_queue.after_read.values():
             if replica.replica_id not in touched:
                 self._unapplied_bytes += replica.unapplied_bytes
 
@@ -444,10 +447,8 @@ class Engine:
                 replica.on_ready(ready, now_ns)
             if ready is not None or replica.unapplied:
                 self.watches.histories.track(replica)
-            if replica.unapplied and not self._apply_budget.spent():
-                self._apply(replica, now_ns)
-            elif replica.unapplied or replica.raft.log.can_apply():
-                served = False
+            if replica.unapplied or replica.raft.log.can_apply():
+                served = self._maybe_apply(replica, now_ns)
             if replica.reads.can_serve():
                 served = served and not self._read_budget.spent()
                 replica.serve_reads(now_ns, self._read_budget, read_bytes_max)
@@ -455,17 +456,46 @@ class Engine:
             self.read_gossip.collect(replica)
             if replica.is_leader and not replica.is_clock_synced:
                 self.clock_sync.begin(replica)
-            if (
-                replica.unapplied
-                or replica.raft.log.can_apply()
-                or replica.reads.can_serve()
-                or replica.can_make_progress()
-            ):
+            if self._has_work(replica):
                 # Requeue the replica: nothing else would wake the requests that the last round or batch was blocking.
                 self.ready_queue.next_turn[replica.replica_id] = replica
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return served
+
+    def _has_work(self, replica: Replica) -> bool:
+        """Returns whether another turn would let the replica apply entries, serve reads or start requests."""
+        if replica.can_make_progress():
+            return True
+        if self._is_parked(replica):
+            return replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
+        return bool(replica.unapplied) or replica.raft.log.can_apply() or replica.reads.can_serve()
+
+    def _maybe_apply(self, replica: Replica, now_ns: int) -> bool:
+        """Applies committed entries unless they must wait for the disk or a later turn. Returns whether it has begun."""
+        if self._is_parked(replica):
+            return False
+        if self.flusher.is_behind or (
+            not replica.unapplied and self.ready_queue.after_read and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX
+        ):
+            self._park(replica)
+        elif replica.unapplied and not self._apply_budget.spent():
+            self._apply(replica, now_ns)
+            return True
+        return False
+
+    def _is_parked(self, replica: Replica) -> bool:
+        return bool(self.ready_queue.after_read) and replica.replica_id in self.ready_queue.after_read
+
+    def _park(self, replica: Replica) -> None:
+        """Lets the replica apply nothing until the pages that were requested so far are loaded."""
+        self.ready_queue.after_read[replica.replica_id] = replica
+        self._env.prefetcher.wait(partial(self._unpark, replica))
+
+    def _unpark(self, replica: Replica) -> None:
+        if self.ready_queue.after_read.get(replica.replica_id) is replica:
+            del self.ready_queue.after_read[replica.replica_id]
+            self.ready_queue.add(replica)
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
         """Applies committed entries within the turn's budget, and notifies the components that depend on the state.
@@ -476,6 +506,8 @@ class Engine:
         unstored_bytes = replica.machine.write_back.unstored_bytes if replica.machine is not None else 0
         was_open = replica.is_open
         replica.apply(now_ns, self._apply_budget)
+        if replica.machine is not None and replica.machine.waits_for_pages:
+            self._park(replica)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
         self.flusher.on_applied(replica, unstored_bytes)
         self.router.lock_waits.on_applied(replica)
@@ -583,6 +615,7 @@ class Engine:
         """Registers all periodic work of the node. Within a tick it runs in this order."""
         every = self._env.timers.every
         every(1, self._tick_replicas)
+        every(1, self._env.prefetcher.tick)
         every(1, self.flusher.tick)
         every(1, self.clock_sync.tick)
         every(1, self.client_caches.tick)

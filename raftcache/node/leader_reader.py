@@ -1,7 +1,7 @@
 """Reads the keys of a shard that this node leads straight from its state machine, for a protocol server that computes
 writes from them.
 
-Such a read waits for nothing, and proves nothing: this node may have been deposed without knowing it. Before a client
+Such a read waits for no other node, and proves nothing: this node may have been deposed without knowing it. Before a client
 learns of the result, the caller must do one of these:
 
 - Commit on the condition that the keys are unchanged (`OptimisticCommit`).
@@ -9,7 +9,9 @@ learns of the result, the caller must do one of these:
 - Have a read index from before the first read, and find that `LeaderReader.is_snapshot` holds.
 """
 
-from raftcache.errors import Corruption, InvalidRequest, Unavailable, UnsupportedVersion, error_from_reason
+from collections.abc import Callable
+
+from raftcache.errors import Corruption, InvalidRequest, NotCached, Unavailable, UnsupportedVersion, error_from_reason
 from raftcache.ids import ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.collections.pager import ReadOnlyPages
@@ -23,15 +25,19 @@ from raftcache.statemachine.operations import (
     KeyEntry,
     ListKeys,
     ListKeysResult,
+    Operation,
+    Result,
     Scan,
     ScanResult,
 )
+from raftcache.statemachine.tables.keys import record_keys_of
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.storage.state.engine import StateLost
 
 
 class LeaderReader:
     """Reads the keys of a shard that this node leads. All reads happen in one term, and check expiry against the same
-    time. The shard may apply entries between the reads.
+    time. The shard may apply entries between the reads. Each read may raise `NotCached`, unless `wait_for_pages` is set.
     """
 
     def __init__(self, engine: Engine, shard: ShardId, now_ns: int) -> None:
@@ -45,6 +51,8 @@ class LeaderReader:
         if replica is None or machine is None or not replica.is_clock_synced:
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
         self._engine = engine
+        self.wait_for_pages: Callable[[], None] | None = None
+        """Called by a read that has requested pages. The read is tried again when it returns."""
         self._replica = replica
         self._machine = machine
         self._term = replica.raft.term
@@ -67,6 +75,7 @@ class LeaderReader:
         """The key entry of the collection that `page` last verified as unchanged, so that its further pages need no
         check. It is reset to None when the shard has applied anything.
         """
+        self._work_before_read = 0
         self.random = engine.random
 
     def check_leader(self) -> None:
@@ -87,16 +96,9 @@ class LeaderReader:
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `WrongShard`; `NamespaceNotFound`.
         """
-        self.check_leader()
-        machine = self._machine
-        try:
-            result = machine.read(Get(key, namespace, any_type=True), slot, self._shard_time_ms)
-        except (Corruption, StateLost, UnsupportedVersion) as error:
-            raise self._stop_replica(error) from error
-        if isinstance(result, Failure):
-            raise error_from_reason(result.reason, result.message, definite=True)
+        result = self._read(Get(key, namespace, any_type=True), slot, self._shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        if self._has_advanced() or machine.read_hid_expired_key:
+        if self._has_advanced() or self._machine.read_hid_expired_key:
             self.is_snapshot = False
         return result.entry
 
@@ -106,10 +108,31 @@ class LeaderReader:
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged.
         """
+        table = self._machine.table
+        while True:
+            self.check_leader()
+            table.records.nonblocking = True
+            try:
+                return table.stored(key, namespace)
+            except NotCached:
+                if self.wait_for_pages is None:
+                    raise
+            except (Corruption, StateLost, UnsupportedVersion) as error:
+                raise self._stop_replica(error) from error
+            finally:
+                table.records.nonblocking = False
+            self.wait_for_pages()
+
+    def is_cold(self) -> bool:
+        """Returns whether reads had to wait for the disk recently."""
+        return self._machine.table.records.is_cold()
+
+    def request(self, key: bytes, namespace: int) -> bool:
+        """Requests the pages of `key`, and returns whether they are cached. Raises: `Unavailable`, as `peek` does."""
         self.check_leader()
         try:
-            return self._machine.table.stored(key, namespace)
-        except (Corruption, StateLost, UnsupportedVersion) as error:
+            return self._machine.table.records.request(record_keys_of([key], namespace)[0])
+        except StateLost as error:
             raise self._stop_replica(error) from error
 
     def page(self, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
@@ -122,19 +145,15 @@ class LeaderReader:
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is
         lost.
         """
-        self.check_leader()
-        table = self._machine.table
-        try:
-            if self._has_advanced():
-                self.is_snapshot = False
-            if not self.is_snapshot and self._unchanged is not owner:
-                current = table.stored(owner.key, namespace)
-                if current is None or current.mod_revision != owner.mod_revision:
-                    return None
-                self._unchanged = owner
-            page = table.stored(page_key, PAGES)
-        except (Corruption, StateLost, UnsupportedVersion) as error:
-            raise self._stop_replica(error) from error
+        page = self.peek(page_key, PAGES)
+        # The key is checked last, because the shard may apply entries while either read waits for the disk.
+        if self._has_advanced():
+            self.is_snapshot = False
+        if not self.is_snapshot and self._unchanged is not owner:
+            current = self.peek(owner.key, namespace)
+            if current is None or current.mod_revision != owner.mod_revision:
+                return None
+            self._unchanged = owner
         if page is None:
             raise InvalidRequest(
                 f"a part of the collection {describe_key(owner.key)} was lost when its shard was recovered: delete the key"
@@ -164,18 +183,11 @@ class LeaderReader:
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
         """
-        self.check_leader()
-        machine, before = self._machine, self._machine.table.work_bytes
-        try:
-            result = machine.read(operation, SHARD_WIDE, self._shard_time_ms if hide_due else 0)
-        except (Corruption, StateLost, UnsupportedVersion) as error:
-            raise self._stop_replica(error) from error
-        if isinstance(result, Failure):
-            raise error_from_reason(result.reason, result.message, definite=True)
+        result = self._read(operation, SHARD_WIDE, self._shard_time_ms if hide_due else 0)
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
         if self._has_advanced():
             self.is_snapshot = False
-        return result, machine.table.work_bytes - before
+        return result, self._machine.table.work_bytes - self._work_before_read
 
     def key_set_tag(self, namespace: int) -> bytes:
         """Returns a tag that changes whenever a key is created in a pinned namespace or removed from it.
@@ -194,19 +206,34 @@ class LeaderReader:
         """Returns whether the shard has a record of `key`, even an expired one. Raises: `Unavailable` if the replica no
         longer leads or its state is damaged.
         """
-        self.check_leader()
+        entry = self.peek(key, namespace)
         if self._has_advanced():
             self.is_snapshot = False
-        try:
-            return self._machine.table.stored(key, namespace) is not None
-        except (Corruption, StateLost, UnsupportedVersion) as error:
-            raise self._stop_replica(error) from error
+        return entry is not None
 
     def new_collection_id(self) -> bytes:
         """Returns an id that no other collection of the cluster has had. Later ids sort higher, so that new pages are
         stored next to each other.
         """
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
+
+    def _read(self, operation: Operation, slot: Slot, now_ms: int) -> Result:
+        """Returns the result of `StateMachine.read`, and raises its `Failure` as an error."""
+        while True:
+            self.check_leader()
+            self._work_before_read = self._machine.table.work_bytes
+            try:
+                result = self._machine.read(operation, slot, now_ms, ANY_EPOCH, True)
+            except NotCached:
+                if self.wait_for_pages is None:
+                    raise
+            except (Corruption, StateLost, UnsupportedVersion) as error:
+                raise self._stop_replica(error) from error
+            else:
+                if isinstance(result, Failure):
+                    raise error_from_reason(result.reason, result.message, definite=True)
+                return result
+            self.wait_for_pages()
 
     def _has_advanced(self) -> bool:
         """Returns whether the state may have changed since the last call: the state machine has applied something, or

@@ -17,9 +17,9 @@ from queue import SimpleQueue
 
 from raftcache.clock import NS_PER_SECOND, Clock
 
-THREADS_MAX = 3
-"""The most worker threads. Syncing the log, preparing its next segment and scrubbing get one each, so that none waits
-for another.
+THREADS_MAX = 4
+"""The most worker threads. Syncing the log, preparing its next segment, scrubbing and loading pages get one each, so
+that none waits for another.
 """
 HANG_SECONDS_MAX = 10
 """How long a stopping node waits for disk I/O. Docker kills a stopping container after ten seconds."""

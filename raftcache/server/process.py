@@ -65,6 +65,8 @@ from raftcache.shard.rpc.declaration import BOOTSTRAP_RPCS
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.fs.page_cache import major_faults
+from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
@@ -289,13 +291,16 @@ class NodeProcess:
         """Builds the `Node`, with its diagnostic RPCs, event replication and access control."""
         config = self._config
         loop = asyncio.get_running_loop()
+        prefetcher = Prefetcher(self._clock, scheduler.call_soon, scheduler.run_blocking, major_faults)
 
         def open_state(replica: ReplicaId, shard: ShardId) -> StateStore:
             del shard
             return lmdb_state_store(
                 data.replica_directory(replica),
                 post=loop.call_soon_threadsafe,
-                lmdb_config=LmdbConfig(shard_bytes_max=config.storage.shard_bytes_max, open_states=self._open_states),
+                lmdb_config=LmdbConfig(
+                    shard_bytes_max=config.storage.shard_bytes_max, open_states=self._open_states, prefetcher=prefetcher
+                ),
                 config=StateConfig(
                     free_bytes_min=config.storage.disk_free_bytes_min,
                     has_memory=self._memory.has_any,
@@ -311,6 +316,7 @@ class NodeProcess:
             network=network,
             rpc=RpcEndpoint(entry.node, network, self._clock, telemetry.observer),
             scheduler=scheduler,
+            prefetcher=prefetcher,
             open_state=open_state,
             disk_free=lambda: self._disk.free_bytes(data.path),
             cores=usable_cores(),

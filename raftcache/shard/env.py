@@ -21,6 +21,7 @@ from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.storage.boot_ids import BootHistory
+from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.storage.state.store import StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
@@ -137,6 +138,8 @@ class Env:
     rpc: RpcEndpoint
     """Calls and serves the typed RPCs between nodes, over `network`."""
     scheduler: Scheduler
+    prefetcher: Prefetcher
+    """Loads the pages that the replicas' databases request."""
     open_state: Callable[[ReplicaId, ShardId], StateStore]
     """Returns the store that holds the database and the checkpoint of a replica."""
     disk_free: Callable[[], int]

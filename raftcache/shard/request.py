@@ -85,6 +85,8 @@ class Request:
     """Whether the request belongs to a stream whose order matters. The node then never retries it, because a later
     request could overtake the retry.
     """
+    pipelined: bool = False
+    """Whether this is a read whose client has earlier reads of its slot in flight, which it should not overtake."""
     response_budget: ResponseBudget | None = None
     """The byte budget of the response, if another node forwarded the request. Once it is spent, further reads are
     skipped, and the forwarding node sends them again.

@@ -1,10 +1,17 @@
-"""Applies the commands of a log entry in order, each at most once, in steps of bounded work."""
+"""Applies the commands of a log entry in order, each at most once, in steps of bounded work.
 
-from collections.abc import Iterator, Sequence
+A command cannot stop halfway. So while the store is cold, the records of the next commands are requested first, and the
+step ends until their pages are loaded.
+"""
+
+from collections.abc import Generator, Iterator, Sequence
+from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftcache.errors import (
     InvalidRequest,
+    NotCached,
     SessionWindow,
     Unavailable,
 )
@@ -32,8 +39,9 @@ from raftcache.statemachine.operations import (
     Result,
     value_bytes,
 )
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
-from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
+from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable, record_keys_of
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
 
@@ -43,6 +51,8 @@ COMMAND_STEP_BYTES: Final = 4 << 20
 """A command that ends leases, and so removes their keys, does at least this much work before it may pause. The unit is
 that of `KeyTable.work_bytes`.
 """
+PROBE_WORK_BYTES: Final = 16 << 10
+"""What it adds to `KeyTable.work_bytes` to find out whether the pages of one record are cached."""
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
 )
@@ -63,6 +73,10 @@ class EntryApplier:
         """The value of `KeyTable.work_bytes` at which the current step ends."""
         self.mid_command = False
         """Whether a command that must appear atomic is partly applied."""
+        self.waits_for_pages = False
+        """Whether the last step has ended because it has requested pages."""
+        self._cached: set[bytes] = set()
+        """The record keys whose pages were found cached for the current entry."""
         self._shard = shard
         self._keys = keys
         self._sessions = sessions
@@ -72,10 +86,12 @@ class EntryApplier:
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
     ) -> Iterator[None]:
         """Applies `commands`, of which the first is at `position`. It never yields after the last one has ended."""
-        keys = self._keys
-        for command in commands:
+        keys, loaded = self._keys, 0
+        for at, command in enumerate(commands):
             if keys.work_bytes >= self.pause_at:
                 yield
+            if at >= loaded and self.pause_at < NO_PAUSE and (keys.records.is_cold() or self._samples_miss(command)):
+                loaded = yield from self._load_commands(commands, at)
             keys.work_bytes += RECORD_WORK_BYTES
             if isinstance(command, PutRun):
                 yield from self._apply_run(command, index, position, results)
@@ -96,6 +112,8 @@ class EntryApplier:
                 if type(result := results[-1]) is InternalResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
             position += 1
+        if self._cached:
+            self._cached = set()
 
     def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
         """Runs `rest`, the remaining work of a command that has ended leases: the removal of their keys."""
@@ -106,6 +124,61 @@ class EntryApplier:
                 yield
                 begun_bytes = keys.work_bytes
         keys.pending_work = None
+
+    # --- Pages that are not cached ---
+
+    def lookups(self, command: Command | PutRun) -> list[bytes] | None:
+        """Returns `Operation.lookups` of `command`, or None if they depend on pages that it has now requested."""
+        if isinstance(command, PutRun):
+            return record_keys_of(command.keys[:LOOKUPS_AT_ONCE], command.namespace)
+        try:
+            command.operation.check(CEILINGS, internal=True)
+            return self._keys.records.read_cached(partial(command.operation.lookups, self._keys))
+        except InvalidRequest:
+            return []
+        except NotCached:
+            return None
+
+    def _samples_miss(self, command: Command | PutRun) -> bool:
+        """Returns whether `command` reads many records in one step, and a sample of them is not cached. It may be the
+        first to miss, as when a cache has filled and evicts its oldest keys.
+        """
+        if isinstance(command, PutRun) or command.operation.step_records() <= LOOKUPS_AT_ONCE:
+            return False
+        found = self.lookups(command)
+        return found is None or not all(self._keys.records.request(key) for key in found[:: LOOKUPS_AT_ONCE // 2])
+
+    def _load_commands(self, commands: Sequence[Command | PutRun], at: int) -> Generator[None, None, int]:
+        """Loads the records of some commands from position `at` on, and returns the position after the last."""
+        record_keys: list[bytes] = []
+        while at < len(commands) and len(record_keys) < LOOKUPS_AT_ONCE and self.pause_at < NO_PAUSE:
+            found = self.lookups(commands[at])
+            if found is None:
+                yield from self._wait_for_pages()
+            else:
+                record_keys += found
+                at += 1
+        yield from self._load(record_keys)
+        return at
+
+    def _load(self, record_keys: list[bytes]) -> Iterator[None]:
+        """Yields until the pages of each of these records have been in the cache, unless the caller wants no pause."""
+        table, cached = self._keys, self._cached
+        for lo in range(0, len(record_keys), 2 * LOOKUPS_AT_ONCE):
+            if lo and table.work_bytes >= self.pause_at:
+                yield
+            missing = [key for key in dict.fromkeys(record_keys[lo : lo + 2 * LOOKUPS_AT_ONCE]) if key not in cached]
+            cached.update(missing)
+            while missing and self.pause_at < NO_PAUSE:
+                table.work_bytes += PROBE_WORK_BYTES * len(missing)
+                missing = [key for key in missing if not table.request_write(key)]
+                if missing:
+                    yield from self._wait_for_pages()
+
+    def _wait_for_pages(self) -> Iterator[None]:
+        self.waits_for_pages = True
+        yield
+        self.waits_for_pages = False
 
     # --- Sessions ---
 
@@ -209,8 +282,14 @@ class EntryApplier:
             return
         existed: list[bool] = []
         self.mid_command, has_paused = True, False
+        later_keys = islice(deletes.keys(), LOOKUPS_AT_ONCE, None)
         for exists in deletes.delete_each(table):
             existed.append(exists)
+            if len(existed) % LOOKUPS_AT_ONCE == 0:
+                next_keys = list(islice(later_keys, LOOKUPS_AT_ONCE))
+                if table.records.is_cold():
+                    has_paused = True
+                    yield from self._load(record_keys_of(next_keys, deletes.namespace))
             if table.work_bytes >= self.pause_at:
                 has_paused = True
                 yield
@@ -232,6 +311,8 @@ class EntryApplier:
         failure = namespace_refusal = self._keys.namespaces.refusal(namespace, self.namespaces_epoch)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
             hi = min(lo + PUTS_AT_ONCE, len(keys))
+            if table.records.is_cold():
+                yield from self._load(record_keys_of(keys[lo:hi], namespace))
             if (
                 namespace_refusal is None
                 and table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace)
@@ -263,7 +344,9 @@ class EntryApplier:
         while lo < hi:
             if lo and table.work_bytes >= self.pause_at:
                 yield
-            end = min(lo + PUTS_AT_ONCE, hi)
+            end = min(lo - lo % PUTS_AT_ONCE + PUTS_AT_ONCE, hi)
+            if table.records.is_cold():
+                yield from self._load(record_keys_of(puts.keys[lo:end], puts.namespace))
             lo += table.put(
                 puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self.pause_at
             )

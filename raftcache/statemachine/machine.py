@@ -23,12 +23,15 @@ with each entry; `revision` rises with each command that changes a key; `clock_m
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 
 from xxhash import xxh3_64_digest, xxh32_intdigest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     Corruption,
+    UnsupportedVersion,
 )
 from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.applier import EntryApplier
@@ -321,6 +324,21 @@ class StateMachine:
         """Whether `apply` has paused inside a command that must appear atomic. No reply may depend on the state then."""
         return self._applier.mid_command
 
+    @property
+    def waits_for_pages(self) -> bool:
+        """Whether `apply` has paused for pages that it has requested. `resume` gets no further until they are loaded."""
+        return self._applier.waits_for_pages
+
+    def request_entry(self, data: bytes, most: int) -> int:
+        """Requests the pages of about the first `most` records that a later entry will read, and returns their number."""
+        count = 0
+        with suppress(MalformedBytes, UnsupportedVersion):  # `apply` reports them when it gets there.
+            for command in decode_batch(data)[1][:most]:
+                for record_key in (self._applier.lookups(command) or [])[: most - count]:
+                    self._records.request(record_key)
+                    count += 1
+        return count
+
     def resume(self, work_bytes_max: int) -> list[Result]:
         """Continues a paused entry. It returns, pauses and raises as `apply` does."""
         assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
@@ -421,7 +439,14 @@ class StateMachine:
         """
         return self._keys.read_hid_expired_key
 
-    def read(self, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH) -> Result:
+    def read(
+        self,
+        operation: Operation,
+        slot: Slot,
+        now_ms: int = 0,
+        namespaces_epoch: int = ANY_EPOCH,
+        nonblocking: bool = False,
+    ) -> Result:
         """Executes a read on the applied state, and returns its result or a `Failure`.
 
         The caller must have made sure that the state is fresh enough. Keys that expire by the shard time `now_ms` count
@@ -429,15 +454,23 @@ class StateMachine:
         It is also refused if its namespace was renamed after `namespaces_epoch`. Scan pages are capped by this node's
         limits.
 
-        Raises: `Corruption`, `UnsupportedVersion`.
+        Raises: `Corruption`; `UnsupportedVersion`; `NotCached` if it is `nonblocking` and would wait for the disk.
         """
         assert not self._halted, f"read after an entry past {self.applied_index} was half applied"
         self._keys.ahead_ms, self._keys.read_hid_expired_key = max(0, now_ms - self._keys.clock_ms), False
-        return self._executor.read(operation, slot, namespaces_epoch)
+        self._records.nonblocking = nonblocking
+        try:
+            return self._executor.read(operation, slot, namespaces_epoch)
+        finally:
+            self._records.nonblocking = False
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:
-        """Returns the first `most` stored keys of `namespace`, including expired ones. Raises: `Corruption`."""
-        found = self._keys.fingerprints.checked_keys(data_prefix(namespace), data_prefix(namespace + 1), most)
+        """Returns the first `most` stored keys of `namespace`, including expired ones.
+
+        Raises: `Corruption`, `NotCached`.
+        """
+        lo, hi = data_prefix(namespace), data_prefix(namespace + 1)
+        found: list[bytes] = self._records.read_cached(partial(self._keys.fingerprints.checked_keys, lo, hi, most))
         return [record_key[DATA_PREFIX_BYTES:] for record_key in found]
 
     # --- Entries ---

@@ -43,7 +43,8 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     visited: list[bytes] = []
     count = size = skipped = skipped_bytes = 0
     begin = prefix + max(stored_lo, operation.start)
-    for record_key, record in keys.records.scan(begin, end):
+    expected_bytes = SKIPPED_BYTES_MAX if operation.keys_only or operation.count_only else 2 * bytes_max + 1
+    for record_key, record in keys.records.scan(begin, end, entries_max + 1, expected_bytes):
         key = record_key[DATA_PREFIX_BYTES:]
         entry = None
         if count < entries_max:

@@ -42,6 +42,10 @@ class LiveStateCheck:
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
         self._cursor = TABLE_DATA
 
+    def request_pages(self) -> bool:
+        """Requests the pages that the next `step` reads, and returns whether they are cached."""
+        return self._table.request_scan(self._cursor, None, STEP_RECORDS + 1, 2 * STEP_BYTES)
+
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
         """Checks the next records, and returns how many it checked and their size in bytes.
 

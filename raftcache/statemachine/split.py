@@ -5,6 +5,7 @@ open the two new shards. Nothing here changes the replicated state.
 from dataclasses import dataclass
 
 from raftcache.ids import ShardId, Slot
+from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, slot_of_record, table_end, verify_record
@@ -38,10 +39,13 @@ class SplitCopyBatch:
         `SplitCopyTracker`).
         Returns their cost.
 
-        Raises: `Corruption`, `UnsupportedVersion`.
+        Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
         before = self._tracker.changed_bytes
-        for record_key in self._tracker.take_changed(min(bytes_max, self._bytes_max)):
+        changed = self._tracker.oldest_changed(min(bytes_max, self._bytes_max))
+        self._table.records.require(changed)
+        for record_key in changed:
+            self._tracker.on_copied(record_key)
             record = self._table.records.get(record_key)
             if record is None:
                 self._table.fingerprints.check_absent(record_key)
@@ -52,9 +56,12 @@ class SplitCopyBatch:
         """Adds the next records in key order, up to a cost of about `bytes_max` (see `SplitCopyTracker`), and moves the
         tracker's cursor past them. Returns their number and their size in bytes.
 
-        Raises: `Corruption`, `UnsupportedVersion`.
+        Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
         end, bytes_max = table_end(TABLE_DATA), min(bytes_max, self._bytes_max)
+        require_cached(
+            self._table.request_scan(self._tracker.cursor, end, 2 + bytes_max // RECORD_COST_BYTES, 2 * bytes_max)
+        )
         keys: list[bytes] = []
         size = 0
         for record_key, record in self._table.records.scan(self._tracker.cursor, end):

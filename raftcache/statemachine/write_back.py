@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from raftcache.ids import Index, Term
 from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.model.layout import TABLE_HASHES
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import (
     STATE_KEY,
@@ -24,6 +25,10 @@ STORE_PAGES = 6
 """The most pages of the state hash that one `store_some` writes. Each takes 40 us."""
 STORE_SESSIONS = 16
 """The most sessions that one `store_some` writes. A session takes 10 us for every 50 cached replies."""
+REQUESTED_RECORDS = 4 * STORE_RECORDS
+"""For how many frozen records the pages are requested together."""
+TRAILING_RECORDS = 512
+"""How many records behind the keys are requested: the pages of the state hash, the metadata and the first sessions."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -48,6 +53,9 @@ class WriteBack:
         self._sessions = sessions
         self._flushing: tuple[FlushedPosition, AppliedState] | None = None
         """The flush in progress: the position that it will reach, and the state record that it writes last."""
+        self._is_first_step = False
+        self._cached_until = 0
+        """The pages for the frozen records are known to be cached until only this many are left."""
 
     @property
     def unstored_bytes(self) -> int:
@@ -69,7 +77,7 @@ class WriteBack:
     @property
     def storing(self) -> bool:
         """Whether `store_some` has work to do, after `begin_storing` or `begin_flush`."""
-        return bool(self._records.frozen) or self._flushing is not None
+        return self._is_first_step or bool(self._records.frozen) or self._flushing is not None
 
     def begin_storing(self) -> None:
         """Freezes the memtable, so that later calls of `store_some` write it to the store.
@@ -78,7 +86,6 @@ class WriteBack:
         false.
         """
         self._freeze()
-        self._keys.hashes.delete_stored_pages(self._records.stored)
 
     def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
         """Starts a flush at `position` by freezing the memtable, the hashes and the sessions. `state` is written last."""
@@ -87,11 +94,29 @@ class WriteBack:
         self._sessions.begin_flush(self._records.stored)
         self._flushing = position, state
 
+    def request_pages(self, records_max: int) -> int:
+        """Requests the pages that `store_some` needs next. Returns how many of `records_max` records it can write
+        without waiting for the disk.
+        """
+        records = self._records
+        if not records.is_cold():
+            return records_max
+        if self._is_first_step and not records.request_range(TABLE_HASHES, None, TRAILING_RECORDS, 0):
+            return 0
+        if len(records.frozen) <= self._cached_until:
+            if not records.request_frozen(REQUESTED_RECORDS):
+                return 0
+            self._cached_until = len(records.frozen) - REQUESTED_RECORDS
+        return min(records_max, len(records.frozen) - self._cached_until)
+
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
         """Writes records of the frozen memtable to the store for about 0.5 ms. Returns the memtable bytes freed. The
         caller must commit the writes.
         """
         records = self._records
+        if self._is_first_step and self._flushing is None:
+            self._keys.hashes.delete_stored_pages(records.stored)
+        self._is_first_step = False
         if records.frozen:
             return records.write_back(records_max, bytes_max)
         if self._flushing is not None:
@@ -115,3 +140,4 @@ class WriteBack:
         self._keys.fingerprints.forget_removals()
         self.flushed = None
         self._records.freeze()
+        self._is_first_step, self._cached_until = True, len(self._records.frozen)

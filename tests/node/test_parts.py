@@ -20,6 +20,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.rpc.messages import FIND_LEADER, GROUP_MEMBERS, GroupMembers
 from raftcache.shard.settings import EngineSettings
+from raftcache.storage.fs.prefetch import Prefetcher
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.nodes.cluster import SHARD, Recorder, Scheduler
 
@@ -54,13 +55,15 @@ def make_env(peer_client: FakePeerClient, scheduler: Scheduler | None = None) ->
         raise AssertionError("this part uses no disk, and cannot end the process")
 
     clock, observer, network = ManualClock(), Recorder(), cast(Network, peer_client)
+    scheduler = scheduler or Scheduler()
     return Env(
         settings=EngineSettings(),
         clock=clock,
         random=random.Random(1),
         network=network,
         rpc=RpcEndpoint(HERE, network, clock, observer),
-        scheduler=scheduler or Scheduler(),
+        scheduler=scheduler,
+        prefetcher=Prefetcher(clock, scheduler.call_soon, scheduler.run_blocking, lambda: 0),
         open_state=nothing,  # type: ignore[arg-type]
         cpu_ns=lambda: 0,
         memory_free=nothing,  # type: ignore[arg-type]

@@ -98,6 +98,7 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
     verdict.tally = dict(sorted(world.checker.tally.items()))
     verdict.tally["membership changes"] = actors.operator.changes
     reads = [node.engine.pending.read_counts for node in world.nodes.values() if node.engine is not None]
+    verdict.tally["pages prefetched"] = sum(node.server.env.prefetcher.reads for node in world.reachable())
     verdict.tally["reads served by followers"] = sum(each.by_follower for each in reads)
     verdict.tally["reads redirected to the leader"] = sum(each.redirected for each in reads)
     seen = repr((actors.history.events, [counter.values for counter in actors.counters]))

@@ -83,6 +83,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
+from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
@@ -131,7 +132,6 @@ from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.statemachine.tables.state_indexes import StateIndexes
@@ -782,6 +782,19 @@ def follower_reads_without_asking(patch: Patches) -> None:
 @_bug("reads are served as soon as they have a read index", "pitfall 15", "followers")
 def read_before_its_index_is_applied(patch: Patches) -> None:
     on_applied = patch.set(PendingReads, "on_applied", lambda self, through: on_applied(self, Index(1 << 62)))
+
+
+@_bug("a pipelined read is served before an earlier one that waits for the disk", "order of a pipeline", "cold pages")
+def pipelined_read_passes_parked_one(patch: Patches) -> None:
+    patch.set(ParkedReads, "is_behind", lambda self, request: False)
+
+
+@_bug("reads do not wait for an entry that waits for the disk", "thesis §6.4", "cold pages")
+def read_passes_parked_entry(patch: Patches) -> None:
+    def request_later_entries(self: Replica, machine: StateMachine) -> None:
+        self.reads.on_applied(self.unapplied[0].index)
+
+    patch.set(Replica, "_request_later_entries", request_later_entries)
 
 
 @_bug("a leader and a learner that asks for a read index count as a quorum", "thesis §4.2.1", "followers")
@@ -1448,12 +1461,10 @@ def gone_is_wrong_shard(patch: Patches) -> None:
 def _scan_as_empty(patch: Patches, phase: ShardPhase) -> None:
     """Makes shards in this `phase` return an empty page to a scan, because they own no slot."""
 
-    def read(
-        self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH
-    ) -> Any:
+    def read(self: StateMachine, operation: Operation, slot: Slot, *rest: int) -> Any:
         if isinstance(operation, Scan) and self.ownership.phase is phase:
             return ScanResult(self.revision, [], 0)
-        return original(self, operation, slot, now_ms, namespaces_epoch)
+        return original(self, operation, slot, *rest)
 
     original = patch.set(StateMachine, "read", read)
 
@@ -1784,10 +1795,8 @@ def _alter_reads_for_copies(patch: Patches, alter: Callable[[StateMachine, Any],
     """Calls `alter` with the state machine and the result whenever a leader has read a key for a copy."""
 
     def send_copy(self: CacheLeader, fetch: Any, now_ns: int) -> Any:
-        def read(
-            self: StateMachine, operation: Operation, slot: Slot, now_ms: int = 0, namespaces_epoch: int = ANY_EPOCH
-        ) -> Any:
-            result = plain_read(self, operation, slot, now_ms, namespaces_epoch)
+        def read(self: StateMachine, operation: Operation, slot: Slot, *rest: int) -> Any:
+            result = plain_read(self, operation, slot, *rest)
             alter(self, result)
             return result
 

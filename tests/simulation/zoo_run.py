@@ -28,6 +28,7 @@ from tests.simulation.faults.plan import (
     draw_plan,
     impaired,
     reading_at_followers,
+    reading_cold_pages,
     splitting,
     targeted,
     with_caches,
@@ -43,7 +44,7 @@ SEEDS_MIN = 100
 SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
-    {"followers": reading_at_followers, "checkpoints": checkpointing}
+    {"followers": reading_at_followers, "checkpoints": checkpointing, "cold pages": reading_cold_pages}
     | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}

@@ -1,6 +1,6 @@
 """The process's limit on file descriptors, and the share of it that client connections may use.
 
-The log, the LMDB states (three files for each open one), checkpoints, peers and probes need descriptors too, and a node
+The log, the LMDB states (four files for each open one), checkpoints, peers and probes need descriptors too, and a node
 that cannot open its next log segment must exit. So a part is reserved for them.
 """
 
@@ -21,7 +21,7 @@ LINK_FILES_MAX = 2048
 """The most descriptors that are reserved for links: one to and one from each of 1,024 nodes."""
 STORAGE_SHARE = 8
 """Storage gets `1 / STORAGE_SHARE` of the file descriptors that are free after recovery. That is 125 of the usual
-1,024, enough for 40 new shards.
+1,024, enough for 30 new shards.
 """
 STORAGE_FILES_MAX = 4096
 """The most descriptors that are reserved for storage: enough for a thousand new shards and their checkpoints."""

@@ -23,7 +23,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import RaftCacheError
+from raftcache.errors import NotCached, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import peers_of
 from raftcache.shard.env import Env
@@ -34,6 +34,7 @@ from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys, S3FifoPolicy
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE
+from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -170,6 +171,9 @@ class EvictionWarmup:
                 else:
                     _add_stored(task)
                 self._on_progress(task.replica)
+            except NotCached:
+                self._env.prefetcher.wait(self._step)
+                return
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(task.replica, error)
             if not task.policy.complete:
@@ -227,10 +231,19 @@ class EvictionWarmup:
 
 def _add_received(task: WarmupTask) -> None:
     """Adds a batch of the keys received from another replica to the eviction order, skipping those that are not stored
-    here or have a lease. Raises: `Corruption`, `StateLost`.
+    here or have a lease. Raises: `NotCached`, `Corruption`, `StateLost`.
     """
     policy, size = task.policy, 0
-    while task.received and size < STEP_BYTES:
+    most = len(task.received)
+    if not policy.is_loaded:
+        most, prefix = (
+            min(most, task.table.namespaces.keys_within(task.namespace, STEP_BYTES)),
+            data_prefix(task.namespace),
+        )
+        task.table.records.require([prefix + key for key, _ in islice(task.received, most)])
+    for _ in range(most):
+        if size >= STEP_BYTES:
+            return
         key, score = task.received.popleft()
         if policy.is_loaded:
             if policy.queues.handle_of(key) != NO_HANDLE:
@@ -244,11 +257,13 @@ def _add_received(task: WarmupTask) -> None:
 
 def _add_stored(task: WarmupTask) -> None:
     """Adds the next batch of stored records to the eviction order, and marks the order complete after the last one.
-    Raises: `Corruption`, `StateLost`.
+    Raises: `NotCached`, `Corruption`, `StateLost`.
     """
     policy, namespace, size = task.policy, task.namespace, 0
     if not policy.is_loaded and policy.queues.count < task.table.namespaces.usage(namespace).keys:
-        records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))
+        lo, hi = data_prefix(namespace) + task.next_key, data_prefix(namespace + 1)
+        require_cached(task.table.records.request_range(lo, hi, STEP_KEYS + 1, 2 * STEP_BYTES))
+        records = task.table.records.scan(lo, hi)
         for count, (record_key, record) in enumerate(records):
             key, entry = record_key[DATA_PREFIX_BYTES:], decode_record(record_key, record)
             if count == STEP_KEYS or size >= STEP_BYTES:

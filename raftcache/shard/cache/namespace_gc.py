@@ -6,8 +6,9 @@ expired keys (`expiry`), and a new leader continues with what is left.
 
 from functools import partial
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import NotCached, RaftCacheError
 from raftcache.shard.cache.expiry import BYTES_PER_ENTRY, KEYS_PER_ENTRY, REMOVALS_PER_TICK
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
@@ -20,8 +21,14 @@ class NamespaceGc:
     """Proposes the removal of the keys of dropped namespaces, at a limited rate, in the shards that this node leads."""
 
     def __init__(
-        self, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, space: SpaceGuard, proposals: InternalProposals
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        lifecycle: ReplicaLifecycle,
+        space: SpaceGuard,
+        proposals: InternalProposals,
     ) -> None:
+        self._prefetcher = env.prefetcher
         self._registry = registry
         self._lifecycle = lifecycle
         self._space = space
@@ -52,15 +59,20 @@ class NamespaceGc:
         most = min(KEYS_PER_ENTRY, machine.namespaces.keys_within(leftovers[0], BYTES_PER_ENTRY))
         try:
             keys = machine.first_keys(leftovers[0], most)
+        except NotCached:
+            self._in_flight.add(replica)
+            self._prefetcher.wait(partial(self._continue, replica, None))
+            return
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return
         self._budget_keys -= KEYS_PER_ENTRY
         self._in_flight.add(replica)
         purge = Purge(replica.raft.term, keys, leftovers[0])
-        self._proposals.propose(replica.shard, purge, partial(self._on_removed, replica))
+        self._proposals.propose(replica.shard, purge, partial(self._continue, replica))
 
-    def _on_removed(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
+    def _continue(self, replica: Replica, outcome: Result | RaftCacheError | None) -> None:
+        """Goes on after a proposal with this `outcome`, or after a wait for the disk."""
         self._in_flight.discard(replica)
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica)

@@ -9,7 +9,8 @@ No page is deleted while a backup is being restored, because a repeated step of 
 from functools import partial
 from typing import Final
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import NotCached, RaftCacheError
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
@@ -36,8 +37,14 @@ class PageGc:
     """Proposes the deletion of the unused pages of collections, in the shards that this node leads."""
 
     def __init__(
-        self, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, space: SpaceGuard, proposals: InternalProposals
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        lifecycle: ReplicaLifecycle,
+        space: SpaceGuard,
+        proposals: InternalProposals,
     ) -> None:
+        self._prefetcher = env.prefetcher
         self._registry = registry
         self._lifecycle = lifecycle
         self._space = space
@@ -62,14 +69,19 @@ class PageGc:
         pages_max = min(PAGES_PER_ENTRY_MAX, PAGES_PER_ENTRY_MIN + 16 * waiting)
         try:
             keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
+        except NotCached:
+            self._in_flight.add(replica)
+            self._prefetcher.wait(partial(self._continue, replica, None))
+            return
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return
         self._in_flight.add(replica)
         collect = CollectGarbage(replica.raft.term, keys, pages_max)
-        self._proposals.propose(replica.shard, collect, partial(self._on_deleted, replica))
+        self._proposals.propose(replica.shard, collect, partial(self._continue, replica))
 
-    def _on_deleted(self, replica: Replica, outcome: Result | RaftCacheError) -> None:
+    def _continue(self, replica: Replica, outcome: Result | RaftCacheError | None) -> None:
+        """Goes on after a proposal with this `outcome`, or after a wait for the disk."""
         self._in_flight.discard(replica)
         if not isinstance(outcome, RaftCacheError) and not self._registry.restoring:
             self._delete_some(replica)

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
@@ -40,6 +41,8 @@ from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import is_pinned, slot_of
 from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
 from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, KeyEntry
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
+from raftcache.statemachine.tables.keys import record_keys_of
 from raftcache.time_budget import WorkBudget
 
 CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
@@ -118,6 +121,7 @@ class CacheLeader:
         self._machine: StateMachine = replica.machine
         self._term = replica.raft.term
         self._context = context
+        self._awaits_pages = False
         self._wake: Callable[[], None] = partial(wake, self)
         self.copies = CachedKeyTable(context.totals, self._wake)
         self.slots = CachedSlots(self._machine.ownership, context.proposals, elected_ns)
@@ -287,6 +291,8 @@ class CacheLeader:
             if budget.spent():
                 self._wake()
                 return
+            if self._awaits_pages or (machine.table.records.is_cold() and not self._request_fetches()):
+                return
             fetch, before_bytes = fetches.popleft(), machine.table.work_bytes
             delegation = fetch.delegation
             delegation.client.count(fetches=-1)
@@ -296,6 +302,20 @@ class CacheLeader:
                     self.copies.drop(delegation, fetch.key)
                     delegation.client.refuse(delegation.id, fetch.key, reason)
             budget.charge(FETCH_WORK_BYTES + machine.table.work_bytes - before_bytes)
+
+    def _request_fetches(self) -> bool:
+        """Returns whether the next fetch's pages are cached. If not, it requests them and those of later fetches."""
+        records = self._machine.table.records
+        for position, fetch in enumerate(islice(self._fetches, LOOKUPS_AT_ONCE)):
+            if records.request(record_keys_of([fetch.key], fetch.delegation.namespace)[0]) and not position:
+                return True
+        self._awaits_pages = True
+        self._context.env.prefetcher.wait(self._on_pages_loaded)
+        return False
+
+    def _on_pages_loaded(self) -> None:
+        self._awaits_pages = False
+        self._wake()
 
     def _send_copy(self, fetch: _QueuedFetch, now_ns: int) -> str:
         """Sends the copy, or postpones `fetch` until its slot is recorded. Returns "", or the reason to refuse it.

@@ -239,7 +239,9 @@ class ReplicaLifecycle:
         except BaseException:
             state.close()
             raise
-        replica = Replica(self._env, self._pending, raft=raft, log=log, state=state, machine=machine)
+        replica = Replica(
+            self._env, self._pending, self._ready_queue.add, raft=raft, log=log, state=state, machine=machine
+        )
         self._registry.add(replica)
         self._ready_queue.remove(replica_id)
         self._observer.event(

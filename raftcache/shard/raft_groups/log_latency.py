@@ -62,14 +62,18 @@ class LogLatency:
         "_hang_ns",
         "_mean_ns",
         "_pending_since_ns",
+        "_read_pending_ns",
         "_recent_ns",
         "_worst_at_ns",
         "_worst_ns",
         "outpaced",
     )
 
-    def __init__(self, clock: Clock, *, hang_ns: int, cpu_ns: Callable[[], int]) -> None:
-        """`cpu_ns` returns the CPU time that the process has used.
+    def __init__(
+        self, clock: Clock, *, hang_ns: int, cpu_ns: Callable[[], int], read_pending_ns: Callable[[], int]
+    ) -> None:
+        """`cpu_ns` returns the CPU time that the process has used, and `read_pending_ns` the age of the unfinished
+        reads of pages.
 
         A disk that has not responded for `hang_ns` counts as hanging. That must be shorter than an election timeout, so
         that a leader transfers its leadership before the others start an election.
@@ -79,6 +83,7 @@ class LogLatency:
         self._recent_ns = deque([_UNMEASURED], maxlen=STEADY_SYNCS)
         self._clock = clock
         self._cpu_ns = cpu_ns
+        self._read_pending_ns = read_pending_ns
         self._cpu_at_ns = 0
         self._hang_ns = hang_ns
         self._pending_since_ns = -1
@@ -108,9 +113,10 @@ class LogLatency:
                 self._worst_ns, self._worst_at_ns = took_ns, now_ns
 
     def pending_ns(self) -> int:
-        """Returns the age of the unfinished write or sync, or 0 if there is none."""
-        since_ns = self._pending_since_ns
-        return self._clock.monotonic_ns() - since_ns if since_ns >= 0 else 0
+        """Returns the age of the unfinished write or sync, or of a read that hangs. It is 0 if there is neither."""
+        since_ns, read_ns = self._pending_since_ns, self._read_pending_ns()
+        write_ns = self._clock.monotonic_ns() - since_ns if since_ns >= 0 else 0
+        return max(write_ns, read_ns) if read_ns >= self._hang_ns else write_ns
 
     def current_ns(self) -> int:
         """Returns the log's current latency: the running mean, or the age of a sync that hangs."""
@@ -134,9 +140,7 @@ class LogLatency:
         return max(self.current_ns(), self._worst_ns if fresh else 0)
 
     def is_hanging(self) -> bool:
-        """Returns whether a write or sync has been unfinished for too long. The node can then neither vote nor
-        acknowledge entries.
-        """
+        """Returns whether a write, sync or read has been unfinished for too long. The node should then not lead."""
         return self.pending_ns() >= self._hang_ns
 
     def hung_recently(self) -> bool:

@@ -77,6 +77,7 @@ class LogWriter:
             env.clock,
             hang_ns=settings.raft.election_timeout_ns // 2,
             cpu_ns=env.cpu_ns,
+            read_pending_ns=env.prefetcher.pending_ns,
         )
         self.checkpoint_running = False
         """Whether a checkpoint is being written, which makes some syncs slow. The checkpointer sets it."""

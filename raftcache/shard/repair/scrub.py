@@ -43,6 +43,7 @@ from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.store import OnDone, StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
+from raftcache.time_budget import TimeBudget
 
 PIECE_BYTES: Final = 128 << 10
 """The bytes of a file that one step reads. A sync of the log waits behind one such read for about a millisecond (at 100
@@ -238,13 +239,14 @@ class Scrubber:
         self._charge(FILE_BYTES)
         audit = LiveStateCheck(machine.table)
         while not audit.done and self._still_uses(replica, machine):
+            is_cached = True
             try:
-                self._check_some_records(audit)
+                is_cached = self._check_some_records(audit)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(replica.state.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
-            yield self._scheduler.call_soon
+            yield self._scheduler.call_soon if is_cached else self._env.prefetcher.wait
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.data_path
@@ -265,13 +267,17 @@ class Scrubber:
 
         yield step
 
-    def _check_some_records(self, audit: LiveStateCheck) -> None:
-        """Verifies the next live records for about `STEP_NS`, and charges that to the rate limit."""
-        now_ns = self._clock.monotonic_ns
-        began_ns = now_ns()
-        records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
-        self._account_read(records=records, size=size)
-        self._credit_ns -= now_ns() - began_ns
+    def _check_some_records(self, audit: LiveStateCheck) -> bool:
+        """Verifies the next live records for about `STEP_NS`, and charges that to the rate limit. Returns False if it
+        has requested their pages instead.
+        """
+        began_ns = self._clock.monotonic_ns()
+        is_cached = audit.request_pages()
+        if is_cached:
+            records, size = audit.step(TimeBudget(self._clock, STEP_NS).spent)
+            self._account_read(records=records, size=size)
+        self._credit_ns -= self._clock.monotonic_ns() - began_ns
+        return is_cached
 
     def _read_piece(self, check: SegmentCheck | FileCheck) -> ScheduleStep:
         """Returns the step that verifies the next `PIECE_BYTES` of a file in a thread."""

@@ -13,22 +13,26 @@ Rules of this file:
   may just not have received yet;
 - a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
   entry is applied (`expiry`), and a follower redirects it;
+- a read whose pages are not cached is parked (`parked_reads`). A follower redirects it if its disk hangs;
 - the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
   `ResponseBudget` of forwarded requests.
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import NotLeader, Overloaded, Unavailable, error_from_reason
+from raftcache.errors import NotCached, NotLeader, Overloaded, Unavailable, error_from_reason
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
+from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request, response_full_error
+from raftcache.statemachine.applier import PROBE_WORK_BYTES
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import (
@@ -52,6 +56,7 @@ FOLLOWER_LAG_ENTRIES_MAX: Final = 64
 """A follower serves linearizable reads only while at most this many committed entries wait to be applied. A healthy
 follower lags only by the few entries that its leader has in flight.
 """
+_PARKED: Final = -1
 
 
 class PendingReads:
@@ -68,9 +73,11 @@ class PendingReads:
         staleness: Staleness,
         shard_clock: ShardClock,
         committed_at_start: Index,
+        wake: Callable[[], None],
     ) -> None:
         """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
         index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
+        `wake` must have `serve` called soon.
         """
         self.needs_reroute = False
         """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
@@ -101,6 +108,8 @@ class PendingReads:
         """The `ReadState` and the reads of each confirmed round whose read index is not applied yet, oldest first."""
         self._readable: deque[Request] = deque()
         """Reads that can be served now."""
+        self._parked = ParkedReads(env.prefetcher, self._retry)
+        self._wake = wake
         self._next_context = STALENESS_CONTEXT + 1
         self._context_at_tick = self._next_context
         """The value of `_next_context` at the last tick. Rounds with a lower number began before that tick."""
@@ -109,7 +118,9 @@ class PendingReads:
 
     def __bool__(self) -> bool:
         """Returns whether any read waits at this replica."""
-        return bool(self._queue or self._rounds or self._confirmed or self._readable or self.deferred)
+        return bool(
+            self._queue or self._rounds or self._confirmed or self._readable or self.deferred or self._parked.by_slot
+        )
 
     # --- Getting the read index ---------------------------------------------------------------------------------------
 
@@ -234,29 +245,54 @@ class PendingReads:
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
-        table = machine.table
+        table, parked = machine.table, self._parked
         while self._readable and not machine.mid_command and share_bytes > 0 and not budget.spent():
             request = self._readable.popleft()
-            if request.replied:
-                continue
-            if request.response_budget is None or request.response_budget.has_space:
-                request.started = True
-                before_bytes = table.work_bytes
-                size = self._read(request, machine, now_ns)
-                size = max(size, table.work_bytes - before_bytes)
-                budget.charge(size)
-                share_bytes -= size
-            else:
-                self._pending.refuse(request, response_full_error(), self._shard)
+            before_bytes = table.work_bytes
+            size = self._serve_one(request, machine, now_ns)
+            if size == _PARKED:
+                size = PROBE_WORK_BYTES
+            elif parked.by_slot and (following := parked.remove(request)) is not None:
+                self._readable.appendleft(following)
+            size = max(size, table.work_bytes - before_bytes)
+            budget.charge(size)
+            share_bytes -= size
+
+    def _serve_one(self, request: Request, machine: StateMachine, now_ns: int) -> int:
+        """Serves, refuses or parks a read. Returns the size of its result in bytes, or `_PARKED`."""
+        if request.replied:
+            return 0
+        if request.response_budget is not None and not request.response_budget.has_space:
+            self._pending.refuse(request, response_full_error(), self._shard)
+            return 0
+        request.started = True
+        parked, table = self._parked, machine.table
+        if parked.by_slot:
+            if parked.is_behind(request):
+                record_keys = request.operation.lookups(table)[:1]
+                parked.add(request, is_cached=all(table.records.request(key) for key in record_keys))
+                return _PARKED
+            if self._raft.log.write_stalled and self._raft.role is not RaftRole.LEADER and request in parked:
+                self._pending.redirect(request, self._shard)
+                return 0
+        try:
+            return self._read(request, machine, now_ns)
+        except NotCached:
+            parked.add(request, is_cached=False)
+            return _PARKED
+
+    def _retry(self, request: Request) -> None:
+        self._readable.append(request)
+        self._wake()
 
     def _read(self, request: Request, machine: StateMachine, now_ns: int) -> int:
         """Does one read, and replies to it, defers it or redirects it. Returns the size of its result in bytes.
 
-        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        Raises: `NotCached`; `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         operation = request.operation
         now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.expiring else 0
-        result = machine.read(operation, request.slot, now_ms, request.namespaces_epoch)
+        result = machine.read(operation, request.slot, now_ms, request.namespaces_epoch, True)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE
         age_ms = self._staleness.age_ms(now_ns) if stale else 0
@@ -368,4 +404,5 @@ class PendingReads:
         self._rounds.clear()
         self._confirmed.clear()
         self._readable.clear()
+        self._parked.by_slot.clear()
         self.deferred.clear()

@@ -16,6 +16,8 @@ Invariant: `machine.applied_index == raft.applied`, except inside `apply`.
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from itertools import islice
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, Term
@@ -34,6 +36,7 @@ from raftcache.shard.replica.writes import PendingWrites
 from raftcache.shard.request import Request
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import PutManyResult, Result
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal.wal import ReplicaLog
@@ -45,6 +48,8 @@ four times what a leader has in flight to a follower, and about 0.1 s of work.
 """
 STEPS_PER_TURN = 8
 """The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
+LOOKAHEAD_BYTES = 128 << 10
+"""The most bytes of entries that are decoded ahead of their turn, in order to request their pages."""
 WORK_PER_LOG_BYTE = 128
 """Makes entries that are small but costly to apply bring the next checkpoint closer. An entry counts as `max(size, work
 / WORK_PER_LOG_BYTE)` bytes of log, where `work` is its cost in a `WorkBudget`. So the default of
@@ -59,12 +64,14 @@ class Replica:
         self,
         env: Env,
         pending: PendingRequests,
+        wake: Callable[["Replica"], None],
         *,
         raft: Raft,
         log: ReplicaLog,
         state: StateStore,
         machine: StateMachine | None,
     ) -> None:
+        """`wake` must have the engine step a replica."""
         settings, tracer = env.settings, env.tracer
         self.shard = log.shard
         self.replica_id = log.replica
@@ -93,7 +100,9 @@ class Replica:
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
         self.writes = PendingWrites(env, pending, raft, self.shard, self.clock, self.traces)
         committed = log.committed or log.last_index()
-        self.reads = PendingReads(env, pending, raft, self.shard, self.staleness, self.clock, committed)
+        self.reads = PendingReads(
+            env, pending, raft, self.shard, self.staleness, self.clock, committed, partial(wake, self)
+        )
 
         self.unapplied: deque[LogEntry] = deque()
         """Committed entries that the Raft core has handed out and that are not applied yet. The first one may be
@@ -344,8 +353,8 @@ class Replica:
             self._on_applied()
 
     def apply(self, now_ns: int, budget: WorkBudget) -> None:
-        """Applies queued entries until `budget` is spent. It always does at least one step, which is an entry or a part
-        of a costly one.
+        """Applies queued entries until `budget` is spent or pages must be loaded. It always does at least one step,
+        which is an entry or a part of one.
 
         Raises: `Corruption` if an entry or a record is damaged; `StateLost` if the replica's state is gone.
         """
@@ -353,6 +362,9 @@ class Replica:
         assert machine is not None, f"replica {self.replica_id} was handed entries before it had a state"
         while True:
             self._apply_step(machine, budget)
+            if machine.waits_for_pages:
+                self._request_later_entries(machine)
+                break
             if not self.unapplied or budget.spent():
                 break
         self.clock.on_applied(machine.clock_ms, now_ns)
@@ -360,6 +372,16 @@ class Replica:
             self.log.committed = machine.applied_index
             self.raft.applied_to(machine.applied_index)
             self._on_applied()
+
+    def _request_later_entries(self, machine: StateMachine) -> None:
+        """Requests the pages of the next entries too, so that a backlog of small ones does not wait once for each."""
+        records_left, bytes_left = LOOKUPS_AT_ONCE, LOOKAHEAD_BYTES - len(self.unapplied[0].data)
+        for entry in islice(self.unapplied, 1, LOOKUPS_AT_ONCE):
+            bytes_left -= len(entry.data)
+            if records_left <= 0 or bytes_left < 0:
+                return
+            if entry.kind is EntryKind.COMMANDS:
+                records_left -= machine.request_entry(entry.data, records_left)
 
     def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
         """Applies the next entry, or a part of it if it is costly, and replies to the writes that this completes."""

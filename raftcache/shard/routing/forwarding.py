@@ -63,6 +63,7 @@ def encode_requests(
                 None if stamp is None else (stamp.session, stamp.sequence, stamp.first_unacked, stamp.user),
                 request.consistency is Consistency.STALE,
                 request.ordered,
+                request.pipelined,
                 request.namespaces_epoch,
                 spans[request].traceparent() if spans and request in spans else "",
             )
@@ -97,6 +98,7 @@ def decode_requests(
                 consistency=Consistency.STALE if each.is_stale else Consistency.LINEARIZABLE,
                 local_only=True,
                 ordered=each.ordered,
+                pipelined=each.pipelined,
                 response_budget=budget,
                 namespaces_epoch=each.namespaces_epoch,
                 traceparent=each.traceparent,

@@ -33,6 +33,7 @@ class ForwardedRequest(Packed, gc=False):
     stamp: tuple[U64, U64, U64, Unsigned32[UserId]] | None
     is_stale: bool
     ordered: bool
+    pipelined: bool
     namespaces_epoch: U64
     traceparent: Annotated[str, Meta(max_length=55)]
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from raftcache.catalog.shard_change import Split
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
+from raftcache.errors import InvalidRequest, NotCached, PreconditionFailed, RaftCacheError
 from raftcache.ids import Index, ShardId
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
@@ -132,6 +132,7 @@ class SplitCopy:
         """The commands of the current batch that their child has not confirmed yet."""
         self._to_resend: list[ShardId] = []
         """The children whose command has failed, and is sent again at the next tick."""
+        self._awaits_pages = False
         self._last_error = ""
         self._progress_ns = self._clock.monotonic_ns()
         """When the current batch was sent or, between two batches, when the last one was confirmed."""
@@ -230,15 +231,22 @@ class SplitCopy:
         is_compared = not self._unconfirmed and self._compared == self.replica.raft.last_index
         if self._gate.blocks_all and not is_compared and now_ns - self._pause_began_ns > pause_ns_max:
             self._resume_writes()
-        if self._unconfirmed:
+        if self._unconfirmed or self._awaits_pages:
             return
         try:
             if not self._gate.blocks_all:
                 self._copy_or_pause(now_ns)
             if self._gate.blocks_all:
                 self._take_last_step()
+        except NotCached:
+            self._awaits_pages = True
+            self._context.env.prefetcher.wait(self._on_pages_loaded)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._context.lifecycle.on_error(self.replica, error)
+
+    def _on_pages_loaded(self) -> None:
+        self._awaits_pages = False
+        self.advance()
 
     # --- While writes go on -------------------------------------------------------------------------------------------
 

@@ -4,7 +4,8 @@
 
 Rules of this file:
 - a slice takes about half a millisecond, and one state is written at a time;
-- for each byte that an apply adds, two are written. So memory stays below `memtable_bytes`, whatever clients send;
+- for each byte that an apply adds, two are written. If the disk is too slow for that, applying waits. So memory stays
+  near `memtable_bytes`, whatever clients send;
 - a range of removed keys is written soon, because scans pass over each of them: a client that takes the first key again
   and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
   cost a scan little, and written a thousand at a time each would cost a page of its own;
@@ -22,6 +23,7 @@ from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
+from raftcache.time_budget import TimeBudget
 
 CHECK_SPACE_EVERY_TICKS = 10
 """The ticks between two checks of the free space in the LMDB map of each replica that is not quiesced. The space is
@@ -51,6 +53,8 @@ BACKLOG_RECORDS = 192
 """The records per slice while the flusher has a backlog. One large slice takes the place of several small ones that
 would run back to back, and needs only one LMDB commit. Its pages take less than a megabyte.
 """
+BEHIND_DIVISOR = 4
+"""No entry is applied while the flusher lags by more than `storage.memtable_bytes / BEHIND_DIVISOR`."""
 REMOVED_KEYS_MAX = 1024
 """A memtable with this many tombstones is flushed early, because a scan takes half a millisecond to skip them. That
 does not apply if the tombstones are scattered among live keys.
@@ -92,6 +96,12 @@ class Flusher:
         self._flush_callbacks: dict[ReplicaId, list[Callable[[], None]]] = {}
         """For each replica with a requested `flush`, the callbacks to call when it ends."""
         self._scheduled = False
+        self._backlog_bytes_max = env.settings.storage.memtable_bytes // BEHIND_DIVISOR
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether entries must wait to be applied until more of the memtables is written."""
+        return self._backlog_bytes > self._backlog_bytes_max
 
     def tick(self) -> None:
         """Checks the free space of each replica's state, and continues writing memtables."""
@@ -127,6 +137,7 @@ class Flusher:
         self._unstored_bytes += grown
         if self._storing:
             self._backlog_bytes += max(0, 2 * grown)
+            self._schedule_slice()
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             self._store(self._with_largest_memtable())
         if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
@@ -191,18 +202,9 @@ class Flusher:
             self._end(replica)
         else:
             try:
-                while machine.write_back.storing:
-                    started_ns = self._env.clock.monotonic_ns()
-                    stored_bytes = machine.write_back.store_some(
-                        BACKLOG_RECORDS if self._backlog_bytes > BACKLOG_BYTES else STORE_RECORDS
-                    )
-                    replica.state.flush()
-                    self._env.observer.flushed(self._env.clock.monotonic_ns() - started_ns)
-                    self._unstored_bytes -= stored_bytes
-                    self._backlog_bytes -= stored_bytes
-                    if self._backlog_bytes <= 0:
-                        self._backlog_bytes = 0
-                        break
+                if not self._write_back(replica, machine):
+                    self._scheduled = True
+                    self._env.prefetcher.wait(self._store_slice)
                 if not machine.write_back.storing:
                     self._check_space(replica)
                     if replica.replica_id in self._flush_callbacks and machine.write_back.flushed is None:
@@ -211,7 +213,31 @@ class Flusher:
                         self._end(replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
-        self._schedule_slice()
+        if not self._storing or not all(self._waits_for_entry(each) for each in self._storing.values()):
+            self._schedule_slice()
+
+    def _write_back(self, replica: Replica, machine: StateMachine) -> bool:
+        """Writes slices until the backlog or the turn's time is gone. Returns False if it must wait for pages."""
+        budget = TimeBudget(self._env.clock)
+        while machine.write_back.storing:
+            started_ns = self._env.clock.monotonic_ns()
+            wanted = BACKLOG_RECORDS if self._backlog_bytes > BACKLOG_BYTES else STORE_RECORDS
+            if not (count := machine.write_back.request_pages(wanted)):
+                return False
+            stored_bytes = machine.write_back.store_some(count)
+            replica.state.flush()
+            self._env.observer.flushed(self._env.clock.monotonic_ns() - started_ns)
+            self._unstored_bytes -= stored_bytes
+            self._backlog_bytes = max(0, self._backlog_bytes - stored_bytes)
+            if not self._backlog_bytes or budget.spent():
+                break
+        return True
+
+    def _waits_for_entry(self, replica: Replica) -> bool:
+        """Returns whether a queued replica has nothing to write until its current entry has got its pages."""
+        machine = replica.machine
+        is_waiting = machine is not None and machine.waits_for_pages and not machine.write_back.storing
+        return is_waiting and self._registry.is_running(replica)
 
     def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
         """Begins to flush the replica's memtable to LMDB. A flushed state must match exactly one log index, so a

@@ -14,6 +14,9 @@ class PageSource:
         """Returns the stored page with this number."""
         raise NotImplementedError
 
+    def read_ahead(self, numbers: list[int]) -> None:
+        """Hints, after a `read_page`, that the pages with these numbers will be read too."""
+
     def count_kept_page(self, size: int, items: int) -> None:
         """Charges the memory limit for a page that stays in memory, such as a branch of the tree. The page has about
         `size` bytes and `items` items.

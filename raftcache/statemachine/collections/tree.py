@@ -44,6 +44,8 @@ _DIVIDE_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that a tree's depth stays logarithmic even with long separator keys.
 """
 
+_READS_BEFORE_READ_AHEAD: Final = 3
+"""Once this many children of a branch were read, the others are read ahead. A change of one item mostly reads fewer."""
 REMOVED_AT_ONCE_MAX: Final = 2048
 """The most items that are removed as one range without pausing for the event loop."""
 
@@ -272,6 +274,9 @@ class CountedTree:
         if self._last_read is not None and self._last_read.number == number:
             return self._last_read
         page = self._pager.source.read_page(number)
+        branch.reads += 1
+        if branch.reads == _READS_BEFORE_READ_AHEAD:
+            self._pager.source.read_ahead(branch.pages)
         child = node_of(branch.level - 1, decode_fields(page))
         if child.item_count() != branch.counts[at]:
             # Loops over ranks end only if the counts are exact.

@@ -95,6 +95,16 @@ class Fingerprints:
             self.check_range(lo, found[-1] + b"\0" if len(found) == most else hi, found)
         return found
 
+    def request_block(self, key: bytes) -> bool:
+        """Requests the pages that `add` or `check_absent` would read for the absent `key`, and returns whether they
+        are cached. It allows for a few other keys that are added first.
+        """
+        at = bisect_right(self._starts, key) - 1
+        prints = self._fingerprints[at]
+        if len(prints) < BLOCK_KEYS_MAX - 2 and chr(_digest(key) & 0xFFFF) not in prints:
+            return True
+        return self._records.request_range(self._starts[at], self._end_of(at), len(prints) + 1, 0)
+
     def add(self, key: bytes) -> None:
         """Fingerprints a key that is about to be created. Raises: `Corruption` if it exists, hidden by the store."""
         at = bisect_right(self._starts, key) - 1

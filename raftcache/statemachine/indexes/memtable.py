@@ -13,16 +13,18 @@ Rules of this file:
 - A removed key stays in its table as a tombstone (None) until it is removed from the store as well.
 - Every record that a reader gets from the store is confirmed to be current (`checksums.py`), or the read raises
   `Corruption`.
+- A read that is `nonblocking` raises `NotCached` rather than wait for the disk. It must have no effect up to there.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heapreplace
-from typing import Final
+from typing import Final, TypeVar
 
+from raftcache.errors import NotCached
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.model.footprint import records_per_leaf
-from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.records import RecordAccess, Records
 
 ENTRY_OVERHEAD_BYTES: Final = 150
 """The measured memory of a memtable entry beyond its key and record: two objects, a dict slot and a list slot."""
@@ -32,6 +34,12 @@ RUN_KEYS_MAX: Final = 16 * RUN_KEYS
 """The longest sorted run that merging may produce. Such a merge takes less than 1 ms."""
 FEW_PER_LEAF: Final = 4
 """If at most this many records fit into a leaf page of the store, `write_back` reorders its puts to fill the pages."""
+PAGES_PER_CHECK: Final = 32
+"""The store is asked whether it is cold after about this many pages were read, because that takes a system call."""
+UNPROBED_KEYS_MAX: Final = 160
+"""A longer list of keys is probed even if the store is not cold. It is read in one step, and may be the first to miss."""
+
+_T = TypeVar("_T")
 
 
 class SortedKeyRuns:
@@ -117,6 +125,62 @@ class Memtable:
         self.frozen_bytes = 0
         self._active_order = SortedKeyRuns()
         self._frozen_order = SortedKeyRuns()
+        self.nonblocking = False
+        """Whether reads raise `NotCached` for pages that are not cached. Whoever sets it must reset it before yielding."""
+        self._is_cold = False
+        self._unchecked_pages = PAGES_PER_CHECK
+
+    # --- Pages that are not cached ------------------------------------------------------------------------------------
+
+    def is_cold(self) -> bool:
+        """Returns the store's recent answer to `Records.is_cold`. It is cheap enough for every operation."""
+        if self._unchecked_pages >= PAGES_PER_CHECK:
+            self._is_cold, self._unchecked_pages = self.stored.is_cold(), 0
+        return self._is_cold
+
+    def request(self, key: bytes, access: RecordAccess = RecordAccess.GET) -> bool:
+        if key in self.active or key in self.frozen or self.stored.request(key, access):
+            return True
+        self._is_cold = True
+        return False
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        return self.stored.request_range(lo, hi, most, bytes_max)
+
+    def require(self, keys: list[bytes]) -> None:
+        """Requests the pages of all `keys`, even if the store is not cold. Raises: `NotCached` unless all are cached."""
+        require_cached(False not in [self.request(key) for key in keys])
+
+    def read_cached(self, read: Callable[[], _T]) -> _T:
+        """Calls `read` while reads are `nonblocking`, and returns its result. Raises: `NotCached`."""
+        before, self.nonblocking = self.nonblocking, True
+        try:
+            return read()
+        finally:
+            self.nonblocking = before
+
+    def _scan_cached(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> Iterator[tuple[bytes, bytes]]:
+        """Scans the store, and probes each stretch of `most` records or `bytes_max` bytes before it reads it. Each
+        stretch is twice as long as the last. Raises: `NotCached`.
+        """
+        records = self.stored.scan(lo, hi)
+        last, records_left, bytes_left = b"", 0, 0
+        while True:
+            if (records_left <= 0 or bytes_left <= 0) and self.is_cold():
+                require_cached(self.stored.request_range(last + b"\0" if last else lo, hi, most, bytes_max))
+                records_left, bytes_left, most, bytes_max = most, bytes_max, 2 * most, 2 * bytes_max
+            item = next(records, None)
+            if item is None:
+                return
+            last, records_left, bytes_left = item[0], records_left - 1, bytes_left - len(item[1])
+            self._unchecked_pages += 1 + (len(item[1]) >> 12)
+            yield item
+
+    def _stored_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
+        if self.nonblocking and (most > UNPROBED_KEYS_MAX or self.is_cold()):
+            require_cached(self.stored.request_range(lo, hi, most, 0))
+        self._unchecked_pages += most
+        return self.stored.keys(lo, hi, most)
 
     # --- Records ------------------------------------------------------------------------------------------------------
 
@@ -131,8 +195,12 @@ class Memtable:
             return None
         if key in self.frozen:
             return self.frozen[key]
+        if self.nonblocking and self.is_cold():
+            require_cached(self.stored.request(key, RecordAccess.GET))
         record = self.stored.get(key)
+        self._unchecked_pages += 1
         if record is not None:
+            self._unchecked_pages += len(record) >> 12
             self.checksums.check(key, record)
         return record
 
@@ -175,8 +243,11 @@ class Memtable:
             self.active_bytes += len(record)
         self.active[key] = record
 
-    def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        stored = self.stored.scan(lo, hi)
+    def scan(
+        self, lo: bytes, hi: bytes | None, most: int = 64, bytes_max: int = 256 << 10
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """`most` and `bytes_max` say how far a `nonblocking` caller expects to read."""
+        stored = self._scan_cached(lo, hi, most, bytes_max) if self.nonblocking else self.stored.scan(lo, hi)
         following = next(stored, None)
         for key in self._recent_keys(lo, hi):
             while following is not None and following[0] < key:
@@ -195,11 +266,11 @@ class Memtable:
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         if not self.active and not self.frozen:
-            return self.stored.keys(lo, hi, most)
+            return self._stored_keys(lo, hi, most)
         found: list[bytes] = []
         step = most
         while len(found) < most:
-            stored, recent = self.stored.keys(lo, hi, step), self._first_recent(lo, hi, step)
+            stored, recent = self._stored_keys(lo, hi, step), self._first_recent(lo, hi, step)
             # Beyond the last key of a full list there may be others.
             ends = [keys[-1] for keys in (stored, recent) if len(keys) == step]
             through = min(ends) if ends else hi
@@ -251,6 +322,13 @@ class Memtable:
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
 
+    def request_frozen(self, most: int) -> bool:
+        """Requests the pages for writing the next `most` frozen records back, and returns whether all are cached."""
+        is_cached = True
+        for key in self._frozen_order.first(b"", None, most):
+            is_cached &= self.stored.request(key, RecordAccess.DELETE if self.frozen[key] is None else RecordAccess.PUT)
+        return is_cached
+
     def write_back(self, records_max: int, bytes_max: int) -> int:
         """Moves the next frozen records to the store, and returns the bytes of memory that this freed. It stops after
         `records_max` records, or with the record that reaches `bytes_max`.
@@ -265,6 +343,7 @@ class Memtable:
         for _ in range(min(records_max, len(frozen))):
             key = self._frozen_order.take()
             record = frozen.pop(key)
+            self._unchecked_pages += 1
             written += ENTRY_OVERHEAD_BYTES + len(key)
             if record is None:
                 stored.delete(key)
@@ -285,3 +364,9 @@ class Memtable:
         self.frozen_bytes -= written
         assert frozen or not self.frozen_bytes, f"{self.frozen_bytes} bytes of an empty table"
         return written
+
+
+def require_cached(is_cached: bool) -> None:
+    """Raises `NotCached` unless `is_cached`, which is the answer to a request for pages."""
+    if not is_cached:
+        raise NotCached("the read needs pages that are being read from the disk")

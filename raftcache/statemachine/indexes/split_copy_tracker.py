@@ -44,15 +44,16 @@ class SplitCopyTracker:
             self.changed_bytes += cost - self.changed.get(record_key, 0)
             self.changed[record_key] = cost
 
-    def take_changed(self, bytes_max: int) -> list[bytes]:
-        """Removes and returns the keys of changed records, oldest change first, until their cost reaches `bytes_max`."""
-        taken: list[bytes] = []
-        left = self.changed_bytes - bytes_max
+    def oldest_changed(self, bytes_max: int) -> list[bytes]:
+        """Returns the keys of changed records, oldest change first, until their cost reaches `bytes_max`."""
+        found: list[bytes] = []
         for record_key, cost in self.changed.items():
-            if self.changed_bytes <= left:
+            if bytes_max <= 0:
                 break
-            taken.append(record_key)
-            self.changed_bytes -= cost
-        for record_key in taken:
-            del self.changed[record_key]
-        return taken
+            found.append(record_key)
+            bytes_max -= cost
+        return found
+
+    def on_copied(self, record_key: bytes) -> None:
+        """Notes that a changed record was copied again."""
+        self.changed_bytes -= self.changed.pop(record_key)

@@ -9,7 +9,16 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
+from enum import IntEnum
 from typing import Protocol
+
+
+class RecordAccess(IntEnum):
+    """What is about to be done with a stored record, which decides the pages that are needed."""
+
+    GET = 0
+    PUT = 1
+    DELETE = 2
 
 
 class Records(Protocol):
@@ -29,4 +38,20 @@ class Records(Protocol):
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, without reading their values."""
+        ...
+
+    def is_cold(self) -> bool:
+        """Returns whether reads had to wait for the disk recently, so that it pays to `request` their pages first."""
+        ...
+
+    def request(self, key: bytes, access: RecordAccess) -> bool:
+        """Returns whether the pages for an access to `key` are cached. If not, it starts to load some of them, and the
+        caller should ask again when the node's `Prefetcher` has done so. The answer is a hint, and never stays False.
+        """
+        ...
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        """Is `request` for the first `most` records in `[lo, hi)`, up to the one with which their values reach
+        `bytes_max`. A `bytes_max` of 0 asks only for their keys.
+        """
         ...

@@ -16,6 +16,7 @@ from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCK_CLAIMS_MAX,
     LOCK_VALUE_BYTES_MAX,
+    LOCKS,
     check_lease,
     decode_members,
     key_of,
@@ -31,7 +32,7 @@ from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation, lock_access
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 
@@ -76,6 +77,9 @@ class _LeaseIdOperation(LeaseOperation):
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         return slot_of_lease(self.lease)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return record_keys_of([key_of(self.lease)], LEASES)
 
 
 @dataclass(slots=True)
@@ -141,6 +145,9 @@ class RevokeLease(_LeaseIdOperation):
 
     lease: int
     requester: Requester = ANONYMOUS
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return table.lease_record_keys(self.lease)
 
     def execute(self, table: KeyTable) -> Result:
         """Schedules the removal of the lease and its keys as `table.pending_work`, which the state machine runs next."""
@@ -213,6 +220,9 @@ class Lock(LeaseOperation):
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.name) + len(self.value)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return record_keys_of([lock_key(self.namespace, self.name)], LOCKS)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         return LOCK_VALUE_BYTES_MAX

@@ -16,11 +16,13 @@ from raftcache.errors import InvalidRequest
 from raftcache.feature_level import BASE
 from raftcache.formats import U32
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import check_key, check_lookup_key, check_namespace
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
+from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -28,6 +30,8 @@ REQUEST_OVERHEAD_BYTES: Final = 256
 """The approximate memory of a request beyond its keys and values."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The approximate memory of each key in a list of keys, beyond its bytes."""
+LOOKUPS_AT_ONCE: Final = 64
+"""For how many records one piece of work requests pages before it waits. That keeps a disk busy."""
 
 
 @dataclass(slots=True)
@@ -84,6 +88,16 @@ class Operation:
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the key ranges that the operation reads and writes, in order."""
         return ()
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        """Returns the keys of the records that the operation will probably read, so that their pages can be loaded
+        first. An operation that pauses between its keys returns only the first `LOOKUPS_AT_ONCE`. It may read `table`.
+        """
+        return [data_prefix(each.namespace) + stored_key(each.lo) for each in self.accesses()]
+
+    def step_records(self) -> int:
+        """Returns about how many records the operation reads without a pause."""
+        return 1
 
     def needs_requester(self) -> bool:
         """Returns whether the operation creates or uses a lease, or opens or closes a session, so that the node must

@@ -33,7 +33,7 @@ from raftcache.statemachine.operations.operation import (
     KeyOperation,
     Operation,
 )
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -112,6 +112,15 @@ class OptimisticCommit(Operation):
         for change in self.changes:
             accesses += change.accesses()
         return accesses
+
+    def step_records(self) -> int:
+        return max(len(self.seen), sum([change.step_records() for change in self.changes]))
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        found = record_keys_of([key for key, _ in self.seen], self.namespace)
+        for change in self.changes:
+            found += change.lookups(table)
+        return found
 
     def request_bytes(self) -> int:
         size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)

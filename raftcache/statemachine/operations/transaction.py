@@ -119,6 +119,9 @@ class Transaction(Operation):
                 written[key] = None
         return size
 
+    def step_records(self) -> int:
+        return len(self.conditions) + len(self.then) + len(self.otherwise)
+
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the accesses of the conditions, of both branches, and to the lock of a fencing token, if any."""
         accesses = [

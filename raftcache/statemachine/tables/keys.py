@@ -24,7 +24,7 @@ from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
-from raftcache.statemachine.indexes.fingerprints import Fingerprints
+from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS_MAX, Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
@@ -108,6 +108,12 @@ _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
 _unpack_old_head: Final = Struct(">2x8s8xQ").unpack_from
 """Reads what an overwrite needs of a record's head: the create revision, as raw bytes, and the version."""
+
+
+def record_keys_of(keys: list[bytes], namespace: int) -> list[bytes]:
+    """Returns the keys of the records in which the whole `keys` are stored."""
+    prefix = data_prefix(namespace)
+    return [prefix + stored_key(key) for key in keys]
 
 
 class KeyTable:
@@ -249,6 +255,23 @@ class KeyTable:
             self.fingerprints.check_absent(record_key)
             return None
         return decode_record(record_key, record)
+
+    def request_write(self, record_key: bytes) -> bool:
+        """Requests the pages that a write of this record would read, and returns whether they are cached.
+
+        Raises: `Corruption`.
+        """
+        records = self.records
+        if not records.request(record_key):
+            return False
+        return records.get(record_key) is not None or self.fingerprints.request_block(record_key)
+
+    def request_scan(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        """Is `Records.request_range` for the next step of a pass over the records. It includes the keys beyond them
+        that `Fingerprints.check_range` reads.
+        """
+        has_values = self.records.request_range(lo, hi, most, bytes_max)
+        return self.records.request_range(lo, hi, most + BLOCK_KEYS_MAX, 0) and has_values
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
         """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key or its lease has expired."""
@@ -726,6 +749,11 @@ class KeyTable:
         """Returns the full names of the keys attached to `lease`, as an encoded list. It reads none of their values."""
         entry = self.stored(key_of(lease), MEMBERS)
         return NO_MEMBERS if entry is None else entry.value
+
+    def lease_record_keys(self, lease: int) -> list[bytes]:
+        """Returns the keys of the records of `lease`, and of the keys that are attached to it."""
+        members = [(LEASES, key_of(lease)), *decode_members(self.lease_members(lease))]
+        return [data_prefix(namespace) + stored_key(key) for namespace, key in members]
 
     def end_lease(self, lease: int, kind: ChangeKind) -> Iterator[None]:
         """Removes a stored lease, its place in a lock's queue and its keys at the current revision, and yields after

@@ -10,6 +10,8 @@ Rules of this file:
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.errors import NotCached
+from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGES,
@@ -98,8 +100,7 @@ class PageDeleter:
         """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the page number to resume at, or `hi` if
         done.
         """
-        first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
-        found = self._table.fingerprints.checked_keys(first, end, self._pages_left)
+        found = _stored_pages(self._table, prefix, lo, hi, self._pages_left)
         self._pages_left -= not found
         for record_key in found:
             self._delete(record_key[DATA_PREFIX_BYTES:])
@@ -114,6 +115,33 @@ class PageDeleter:
         if page is not None:
             self._bytes_left -= len(page.value)
             self._table.discard(key, PAGES, ChangeKind.DELETED)
+
+
+def _stored_pages(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:
+    """Returns the record keys of the first `most` stored pages with numbers in `[lo, hi)`."""
+    first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
+    return table.fingerprints.checked_keys(first, end, most)
+
+
+def garbage_pages(table: KeyTable, garbage_keys: list[bytes], most: int) -> list[bytes]:
+    """Returns the record keys of the first `most` pages that these garbage records list.
+
+    Raises: `NotCached`, but only after it has requested the pages of all ranges; `Corruption`.
+    """
+    found: list[bytes] = []
+    is_cached = True
+    for key in garbage_keys:
+        garbage = table.stored(key, GARBAGE)
+        for lo, hi in decode_ranges(garbage.value) if garbage is not None else []:
+            if most > 0:
+                try:
+                    pages = _stored_pages(table, parse_page_key(key)[0], lo, hi, most)
+                    found += pages
+                    most -= max(1, len(pages))
+                except NotCached:
+                    is_cached, most = False, most - (hi - lo)
+    require_cached(is_cached)
+    return found
 
 
 def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:

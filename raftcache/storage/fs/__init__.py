@@ -5,6 +5,8 @@
 - `small_files`: remembers the content of small files, so that the scrub can repair them.
 - `mirrored`: JSON files with a checksum and a second copy.
 - `file_header`: checks the format version and the owner in a file's header.
+- `prefetch`: loads the pages that are not cached, and wakes the work that waits for them.
+- `page_cache`: the system calls for that.
 - `background`: runs slow disk work in a thread, and its callback on the event loop.
 - `child_process`: runs a long computation on a file in a child process.
 """

@@ -1,6 +1,6 @@
 """Limits how many LMDB environments a node keeps open.
 
-Each takes three file descriptors, so idle ones are *suspended*: closed until their next use.
+Each takes up to four file descriptors, so idle ones are *suspended*: closed until their next use.
 
 The open environments form a queue. The one at the head moves to the back if it was used in the meantime, and is
 suspended otherwise (the CLOCK algorithm). Everything runs on the event loop.
@@ -9,7 +9,7 @@ suspended otherwise (the CLOCK algorithm). Everything runs on the event loop.
 from collections.abc import Callable
 from typing import Protocol
 
-FILES_PER_STATE = 3
+FILES_PER_STATE = 4
 KEPT_OPEN = 80
 """How many environments stay open even if they are idle, so that a node with 64 shards never has to reopen one."""
 SWEEP_STATES = 16

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import Corruption
+from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 
 FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
@@ -213,6 +214,15 @@ class CommitReader:
 
     def delete(self, key: bytes) -> bool:
         raise AssertionError("a finished commit is not written to")
+
+    def is_cold(self) -> bool:
+        return False
+
+    def request(self, key: bytes, access: RecordAccess) -> bool:
+        return True
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        return True
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         return [key for key, _ in islice(self.scan(lo, hi), most)]

@@ -23,19 +23,23 @@ import fcntl
 import mmap
 import os
 import threading
-from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from functools import partial
+from itertools import islice, takewhile
+from operator import gt
 from pathlib import Path
 from typing import NoReturn
 
 import lmdb
 
 from raftcache.errors import Corruption, StorageFull
+from raftcache.statemachine.model.records import RecordAccess
+from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.pages import CommitReader, read_root
+from raftcache.storage.lmdb.probe import PageProbe
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
 
@@ -90,6 +94,8 @@ class LmdbConfig:
     """
     open_states: OpenEnvironments | None = None
     """The node's tracker that closes idle environments. With None the environment always stays open."""
+    prefetcher: Prefetcher | None = None
+    """The node's loader of pages that are not cached. With None every read waits for its pages."""
 
 
 @dataclass(slots=True)
@@ -123,6 +129,7 @@ class LmdbRecords:
         """
         self._retained_commits: list[LmdbRetainedCommit] = []
         self._suspended: _Suspended | None = None
+        self._probe: PageProbe | None = None
         self._map_bytes = 0
         self._open()
         self._counted_commit = self._last_commit()
@@ -216,6 +223,7 @@ class LmdbRecords:
         except StateLost as error:
             self._suspended = _Suspended(lost=error)
         self._environment.close()
+        self._probe = None
 
     def _is_being_read(self) -> bool:
         """Returns whether a commit is retained for anything but the checkpoint, for example to copy it."""
@@ -277,6 +285,30 @@ class LmdbRecords:
         except lmdb.Error as error:
             self._fail("scan", error)
 
+    def is_cold(self) -> bool:
+        return self._config.prefetcher is not None and self._config.prefetcher.is_probing()
+
+    def request(self, key: bytes, access: RecordAccess) -> bool:
+        """Raises: `StateLost`, also if the disk has failed to load a page that was requested earlier."""
+        return self._ask_probe(lambda probe: probe.request(key, access))
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        """Raises: `StateLost`, as `request` does."""
+        return self._ask_probe(lambda probe: probe.request_range(lo, hi, most, bytes_max))
+
+    def _ask_probe(self, ask: Callable[[PageProbe], bool]) -> bool:
+        if self._config.prefetcher is None:
+            return True
+        self._use()
+        try:
+            probe = self._probe or PageProbe(os.fspath(self.directory / DATA_FILE), self._config.prefetcher)
+            self._probe = probe
+            return ask(probe)
+        except Corruption as damage:
+            raise _state_lost_error(self.directory, "read", damage) from damage
+        except OSError:
+            return True  # The process is out of descriptors or address space. LMDB can read without more.
+
     # --- The owner's side -----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
@@ -285,6 +317,8 @@ class LmdbRecords:
         Raises: `StateLost`; all writes since the last flush may then be gone.
         """
         self.flushes += 1
+        if self._probe is not None:
+            self._probe.is_outdated = True
         try:
             self._use().commit()
             self._transaction = self._environment.begin(write=True)
@@ -365,6 +399,7 @@ class LmdbRecords:
             if self._suspended is None:
                 self._transaction.abort()
         self._environment.close()
+        self._probe = None
         # A caller that still holds this object must not reopen the files.
         self._suspended = _Suspended(lost=StateLost(f"the database in {self.directory} is closed"))
         if self._config.open_states is not None:
@@ -490,9 +525,9 @@ def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> 
 def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int) -> list[bytes]:
     """Returns the first `most` keys in `[lo, hi)`, ascending, without reading their values."""
     with transaction.cursor() as cursor:
-        # Reading a few keys too many in C is faster than testing each key in Python.
-        keys = list(islice(cursor.iternext(keys=True, values=False), most)) if cursor.set_range(lo) else []
-    return keys[: bisect_left(keys, hi)]
+        if not cursor.set_range(lo):
+            return []
+        return list(islice(takewhile(partial(gt, hi), cursor.iternext(keys=True, values=False)), most))
 
 
 def _allocate_lock_file(directory: Path, readers: int) -> None:

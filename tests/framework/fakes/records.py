@@ -6,6 +6,8 @@ The unit of atomicity is LMDB's: `rollback` goes back to the last `flush`, as an
 from bisect import bisect_left
 from collections.abc import Iterator
 
+from raftcache.statemachine.model.records import RecordAccess
+
 
 class MemoryRecords:
     """A state machine's records in a dict, whose keys are sorted on demand.
@@ -54,6 +56,15 @@ class MemoryRecords:
         order = self._sorted()
         begin = bisect_left(order, lo)
         return order[begin : min(bisect_left(order, hi), begin + most)]
+
+    def is_cold(self) -> bool:
+        return False
+
+    def request(self, key: bytes, access: RecordAccess) -> bool:
+        return True
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        return True
 
     def _sorted(self) -> list[bytes]:
         if self._order is None:

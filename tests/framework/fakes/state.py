@@ -38,6 +38,7 @@ from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.background import InlineBackground
+from tests.framework.fakes.page_cache import CachedRecords, SimulatedPageCache
 from tests.framework.fakes.records import MemoryRecords
 
 FORMAT = "simulated pages"
@@ -83,6 +84,7 @@ def simulated_state_store(
     profile: EngineProfile | None = None,
     engine: "PagedEngine | None" = None,
     background: BackgroundRunner | None = None,
+    page_cache: SimulatedPageCache | None = None,
 ) -> StateStore:
     """Returns a `StateStore` for one replica that uses neither LMDB nor threads.
 
@@ -90,6 +92,7 @@ def simulated_state_store(
     either a `profile` for a plain engine, or an `engine`.
     """
     engine = engine or PagedEngine(disk, profile or EngineProfile())
+    engine.page_cache = page_cache
     return StateStore(
         directory,
         disk=disk,
@@ -182,6 +185,7 @@ class PagedEngine:
     def __init__(self, disk: Disk, profile: EngineProfile) -> None:
         self._disk = disk
         self.profile = profile
+        self.page_cache: SimulatedPageCache | None = None
         self._database: _Database | None = None
         self._map_bytes = 0
 
@@ -198,6 +202,7 @@ class PagedEngine:
             self.close()
             raise StateLost(f"{directory} was opened, although {damage.message}") from damage
         self._map_bytes = max(self.profile.map_bytes_min, 4 * database.file_bytes)
+        database.records.cache = self.page_cache
         return database.records
 
     def before_write(self, path: str, pages: range) -> None:
@@ -304,7 +309,7 @@ class _Database:
     def __init__(self, path: str, file: DiskFile, before_write: Callable[[str, range], None]) -> None:
         self.path = path
         self.file = file
-        self.records = MemoryRecords()
+        self.records = CachedRecords()
         self.root = b""
         self.last_commit = 0
         self.retained_commits: list[PagedRetainedCommit] = []
@@ -348,7 +353,7 @@ class _Database:
             if position >= 0:
                 self._leaves.append(marshal.loads(_read(self.file, extent)))
                 self._leaf_of |= dict.fromkeys(self._leaves[-1], position)
-        self.records = MemoryRecords({key: value for leaf in self._leaves for key, value in leaf.items()})
+        self.records = CachedRecords({key: value for leaf in self._leaves for key, value in leaf.items()})
         self.file.pwrite(root, 0)
         if self.file.size() > self.file_bytes:
             self._before_write(self.path, range(len(self._taken), self.file.size() // PAGE_BYTES + 1))
@@ -392,7 +397,7 @@ class _Database:
 
     def _place(self, key: bytes) -> int:
         """Brings the leaf of `key` up to date with the records in memory, and returns its position."""
-        position, value = self._leaf_of.get(key), self.records.get(key)
+        position, value = self._leaf_of.get(key), MemoryRecords.get(self.records, key)
         if position is None:
             if not self._leaves or len(self._leaves[-1]) >= LEAF_RECORDS:
                 self._leaves.append({})

@@ -48,6 +48,7 @@ from raftcache.transport.codec import decode_section
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
+from tests.framework.fakes.page_cache import SimulatedPageCache
 from tests.framework.fakes.state import simulated_state_store
 from tests.framework.network.raft_messages import section
 from tests.framework.settings import with_settings
@@ -368,6 +369,7 @@ class InProcessNode:
         data = DataDirectory.open(self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node)
         home = DiskNodeFiles(self.disk, data, WalConfig(segment_bytes=self.nodes.segment_bytes), self.fatal)
         network = Network(self.nodes, self)
+        self.page_cache = SimulatedPageCache(self.clock, scheduler)
         env = Env(
             settings=self.settings,
             clock=self.clock,
@@ -375,8 +377,9 @@ class InProcessNode:
             network=network,
             rpc=RpcEndpoint(self.node, network, self.clock, self.observer),
             scheduler=scheduler,
+            prefetcher=self.page_cache.prefetcher,
             open_state=lambda replica, shard: simulated_state_store(
-                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
+                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon, page_cache=self.page_cache
             ),
             disk_free=lambda: self.measure_disk_free() if self.measure_disk_free else self.disk_free,
             cpu_ns=lambda: self.clock.monotonic_ns() if self.busy else 0,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import errno
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 
 import pytest
 
+from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import GetResult
+from raftcache.storage.fs.prefetch import PROBES_MAX
 from raftcache.storage.state.manifest import read_manifest
 from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, simulated_state_store
 from tests.framework.nodes import cluster
@@ -67,3 +70,28 @@ def restart_verifying(node: InProcessNode) -> None:
         patch.setattr(cluster, "simulated_state_store", slow_store)
         node.start()
     assert node.replica().is_verifying
+
+
+def make_cold(nodes: InProcessCluster, *, known: bool = True) -> None:
+    """Moves all records of all nodes out of memory. With `known`, the nodes have had misses already, and so probe."""
+    nodes.tick(11)  # Followers apply all, and the prefetchers forget what they have loaded.
+    for node in nodes:
+        for replica in node.engine.replicas.values():
+            node.engine.flusher.flush(replica, lambda: None)
+            nodes.run()
+            replica.machine.table.records._unchecked_pages = PAGES_PER_CHECK
+        node.page_cache.drop()
+        if known:
+            node.page_cache.prefetcher.count_probe(PROBES_MAX)
+
+
+@contextmanager
+def cold_pages(nodes: InProcessCluster, *, known: bool = True, faults_max: int = 0) -> Iterator[None]:
+    """Calls `make_cold`, and asserts that the block loads pages, and that no event loop waits for more than `faults_max`."""
+    make_cold(nodes, known=known)
+    before = [(node.page_cache, node.page_cache.faults, node.page_cache.prefetcher.reads) for node in nodes]
+    yield
+    nodes.tick(3)
+    assert any(cache.prefetcher.reads > reads for cache, _, reads in before), "no page was cold"
+    faults = [cache.faults - faults for cache, faults, _ in before]
+    assert max(faults) <= faults_max, faults

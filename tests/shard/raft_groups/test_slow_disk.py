@@ -158,7 +158,7 @@ def test_status_names_the_slow_disk() -> None:
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     """A log's delay is the age of its pending sync, and afterwards a short-lived mean and a maximum kept for 30 s."""
     clock = ManualClock()
-    delay = LogLatency(clock, hang_ns=500 * NS_PER_MS, cpu_ns=lambda: 0)
+    delay = LogLatency(clock, hang_ns=500 * NS_PER_MS, cpu_ns=lambda: 0, read_pending_ns=lambda: 0)
     delay.on_started(clock.monotonic_ns())
     clock.advance_ns(400 * NS_PER_MS)
     assert (400 * NS_PER_MS, 0, False) == (delay.pending_ns(), delay.current_ns(), delay.is_slow())

@@ -463,7 +463,8 @@ def test_lost_change_costs_the_split_and_no_data() -> None:
     nodes.put(nodes[1], LOW_KEY, b"new")
     tracker = nodes.machine(SHARD).table.split_copy_tracker
     assert tracker is not None
-    tracker.take_changed(LAST_STEP_BATCHES * nodes[2].engine.settings.split_batch_bytes)
+    for key in tracker.oldest_changed(LAST_STEP_BATCHES * nodes[2].engine.settings.split_batch_bytes):
+        tracker.on_copied(key)
     release(nodes)
     ended = nodes.end_of(job)
     assert (JobState.FAILED, True) == (ended.state, "differs from the original" in ended.note)

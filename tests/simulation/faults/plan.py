@@ -45,6 +45,7 @@ FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
 TARGETED_SHARE = 0.3
 """The share of the fresh seeds that get one of the `TARGETED_PLANS`. Those are short, and take far less of the CPU time."""
+COLD_SHARE = 0.4
 CACHE_SHARE = 0.3
 CACHE_DRIFT_PERCENT = 11
 """How wrong the rate of each clock may be for the client cache."""
@@ -281,6 +282,10 @@ class Plan:
     """A key of `CACHE_SCENARIOS`."""
     delegation_ms: int = ClusterSettings().client_cache_delegation_ms
     copies_max: int = ClusterSettings().client_cache_copies_max
+    cached_pages: int = 0
+    """How many pages fit into each node's page cache, or 0 if all do."""
+    drop_pages_ticks: int = 1
+    """The mean number of ticks after which a node with `cached_pages` loses them all."""
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
@@ -390,6 +395,8 @@ def draw_plan(
         plan = replace(plan, calls_all_shards=True)
     if seed >= FIRST_FRESH_SEED and random.Random(f"no room {seed}").random() < NO_ROOM_SHARE:
         plan = replace(plan, no_room_until_ms=plan.safety_ms)
+    if seed >= FIRST_FRESH_SEED and random.Random(f"is cold {seed}").random() < COLD_SHARE:
+        plan = with_cold_pages(plan)
     return with_caches(plan) if caches else plan
 
 
@@ -503,6 +510,22 @@ def reading_at_followers(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         counters=0,
         pipelines=0,
     )
+
+
+def with_cold_pages(plan: Plan) -> Plan:
+    """Returns the plan with records that soon leave the memtable, and pages that soon leave the page cache."""
+    draw = random.Random(f"cold {plan.seed}")
+    return replace(
+        plan,
+        settings=with_settings(plan.settings, memtable_bytes=draw.choice([1, 1, 1_000])),
+        cached_pages=draw.choice([2, 16, 1_000]),
+        drop_pages_ticks=draw.choice([1, 5, 20]),
+    )
+
+
+def reading_cold_pages(seed: int) -> Plan:
+    """Returns a plan in which many reads, pipelined ones too, wait for pages at leaders and followers."""
+    return with_cold_pages(replace(reading_at_followers(seed, 4_000), pipelines=2))
 
 
 def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:

@@ -1,8 +1,8 @@
-"""Reads at followers under the simulator's faults, and the broken builds that its invariants must catch."""
+"""Reads at followers and of cold pages under the simulator's faults, and the broken builds that it must catch."""
 
 import pytest
 
-from tests.simulation.faults.plan import reading_at_followers
+from tests.simulation.faults.plan import reading_at_followers, reading_cold_pages
 from tests.simulation.search import assert_caught, assert_passes_with
 
 
@@ -30,3 +30,20 @@ def test_followers_serve_reads_and_none_is_stale() -> None:
 def test_a_broken_follower_read_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in reads at followers violates the expected invariant."""
     assert_caught(bug, reading_at_followers, by=invariant)
+
+
+@pytest.mark.slow
+def test_waiting_for_pages_keeps_order_and_linearizability() -> None:
+    """Reads, entries and flushes wait for pages while leaders and members change, and no invariant is violated."""
+    assert_passes_with({"pages prefetched": 200, "pipelined reads compared": 20}, reading_cold_pages)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "invariant"),
+    [("pipelined_read_passes_parked_one", "pipelined reads"), ("read_passes_parked_entry", "stale read")],
+)
+def test_broken_parking_is_caught(bug: str, invariant: str) -> None:
+    """Each deliberate bug in the waiting for pages violates the expected invariant."""
+    assert_caught(bug, reading_cold_pages, by=invariant)

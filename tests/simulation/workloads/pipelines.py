@@ -5,7 +5,8 @@ Every reply carries its shard's revision, so the replies claim one order of all 
 order, each command must give the reply that it got, and the keys must end as the dict has them. A command that was
 applied twice, or not at all, changes what a later one finds.
 
-To test deduplication, duplicates of commands arrive long after their replies were acknowledged.
+To test deduplication, duplicates of commands arrive long after their replies were acknowledged. With cold pages,
+the clients also send pipelined reads, of which none may see an older revision than the one before.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
@@ -129,7 +131,30 @@ class Pipeline:
             command = _Sent(self.sequence, self._draw(), self.world.now_ns)
             self.sent.append(command)
             self._send(command, self.session)
+        if self.world.plan.cached_pages:
+            self._read_in_order()
         self._later(self._go_on, self.world.plan.pause_ms_max + 1)
+
+    def _read_in_order(self) -> None:
+        """Sends both keys' reads to one replica, without waiting for the first reply."""
+        node, revisions = self._node(), {}
+        if node is None:
+            return
+
+        def answered(position: int, result: Result | RaftCacheError | None) -> None:
+            if isinstance(result, GetResult):
+                revisions[position] = result.revision
+            if len(revisions) == 2:
+                self.world.checker.count("pipelined reads compared")
+                if revisions[1] < revisions[0]:
+                    self.world.fail("pipelined reads", f"node {node.node} served them at the revisions {revisions}")
+
+        for position, key in enumerate(self.random.sample(self._keys(), 2)):
+            deadline_ns = node.clock.monotonic_ns() + TIMEOUT_NS
+            read = Request(
+                None, Get(key), slot_of(key), deadline_ns, self.shard, local_only=True, pipelined=position > 0
+            )
+            self._submit(node, read, partial(answered, position))
 
     def _draw(self) -> Put | Delete | CompareAndSwap | Transaction:
         draw, (one, other) = self.random, self._keys()

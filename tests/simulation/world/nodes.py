@@ -31,6 +31,7 @@ from raftcache.transport.codec import decode_section
 from tests.framework.fakes.background import DeferredBackground
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
+from tests.framework.fakes.page_cache import SimulatedPageCache
 from tests.framework.fakes.state import simulated_state_store
 from tests.simulation.checkers.checkpoints import CheckedEngine, CheckpointChecker
 from tests.simulation.checkers.quiescence import QuiescenceChecker
@@ -198,6 +199,7 @@ class SimulatedNode:
         address = f"127.0.0.1:{self.port}"
         make_random = Extremes if world.plan.extremes else random.Random
         observer = WorldObserver(self)
+        self.page_cache = SimulatedPageCache(self.clock, scheduler)
         env = Env(
             settings=world.settings,
             clock=self.clock,
@@ -205,6 +207,7 @@ class SimulatedNode:
             network=self.network,
             rpc=RpcEndpoint(self.node, self.network, self.clock, observer),
             scheduler=scheduler,
+            prefetcher=self.page_cache.prefetcher,
             open_state=lambda replica, shard: self._state_store(data.replica_directory(replica), scheduler),
             cpu_ns=lambda: 0,
             memory_free=lambda: 1 << 40,
@@ -226,7 +229,12 @@ class SimulatedNode:
         post = scheduler.call_soon
         background = DeferredBackground(post, scheduler.run_task) if self.world.plan.task_ms_max else None
         return simulated_state_store(
-            directory, disk=self.disk, post=post, engine=CheckedEngine(self), background=background
+            directory,
+            disk=self.disk,
+            post=post,
+            engine=CheckedEngine(self),
+            background=background,
+            page_cache=self.page_cache,
         )
 
     def _draw_boot_id(self) -> int:
@@ -339,6 +347,9 @@ class SimulatedNode:
     def _tick(self) -> None:
         # Schedule the next tick first, so that it belongs to this process even if this tick ends it.
         self._tick_later(self.tick_ns)
+        plan = self.world.plan
+        if plan.cached_pages and not self.random.randrange(plan.drop_pages_ticks):
+            self.page_cache.drop(plan.cached_pages)
         # Tick the engine directly: `Node.tick` would end the process on an exception, which must be a violation here.
         if self.server is not None and self.server.engine is not None:
             self._quiescence.check(self.server.engine)

@@ -9,17 +9,23 @@ from pathlib import Path
 import lmdb
 import pytest
 
+from raftcache.statemachine.model.records import RecordAccess
+from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb import open_envs
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE, OpenEnvironments
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
+from tests.framework.fakes.clock import ManualClock
+from tests.framework.nodes.cluster import Scheduler
 
 
 @pytest.fixture
 def states(tmp_path: Path) -> Iterator[list[LmdbRecords]]:
     """Four states, each with an unflushed write, of which only the last two are open."""
-    config = LmdbConfig(map_bytes_min=1 << 20, open_states=OpenEnvironments(2))
+    scheduler = Scheduler()
+    prefetcher = Prefetcher(ManualClock(), scheduler.call_soon, scheduler.run_blocking, lambda: 0)
+    config = LmdbConfig(map_bytes_min=1 << 20, open_states=OpenEnvironments(2), prefetcher=prefetcher)
     made = []
     for number in range(4):
         made.append(LmdbRecords(tmp_path / str(number), config))
@@ -38,6 +44,7 @@ def test_more_states_than_may_be_open_keep_their_writes(states: list[LmdbRecords
     assert states[3].live_bytes() == states[0].live_bytes()
     assert 0 == files_open(states[0].directory)
     assert [b"0", b"1", b"2", b"3"] * 2 == [each.get(b"k") for each in states * 2]
+    assert all(each.request(b"k", RecordAccess.GET) for each in states)
     assert 2 * FILES_PER_STATE == files_open(tmp_path)
 
 
@@ -48,7 +55,7 @@ def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatc
     queue = states[0]._config.open_states
     assert queue is not None
     for _ in range(6):
-        states[2].get(b"k")
+        states[2].request(b"k", RecordAccess.GET)
         queue.sweep()
     assert [0, 0, FILES_PER_STATE, 0] == [files_open(each.directory) for each in states]
     assert 0 == states[2].flushes

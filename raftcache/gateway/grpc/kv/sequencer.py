@@ -135,10 +135,12 @@ class SlotSequencer:
             self._join(queue, queue.waiting.popleft())
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Lets `request` run alongside the requests in flight on its slot. If they are writes, all are marked
-        `ordered`.
+        """Lets `request` run alongside the requests in flight on its slot. A read is marked `pipelined`, and all
+        writes `ordered`.
         """
-        if queue.kind != _READ:
+        if queue.kind == _READ:
+            request.pipelined = True
+        else:
             first = queue.unordered_write
             if first is not None:
                 # The node does not have it yet, so it can still be marked as ordered.

@@ -14,7 +14,7 @@ from bisect import bisect_left, insort
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import Unavailable
+from raftcache.errors import NotCached, Unavailable
 from raftcache.gateway.redis.blocking.messages import (
     HOLD_NS,
     SILENCE_NS,
@@ -168,9 +168,13 @@ class _ShardWaiters:
 
     def wake(self, queue: _KeyQueue) -> None:
         """Marks the waiters in `queue` as woken if their key has unclaimed elements, or a change that they wait for.
-        `send_wake_ups` tells their nodes.
+        `send_wake_ups` tells their nodes. A key that is not cached is left to the next `sweep`.
         """
-        entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
+        try:
+            entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
+        except NotCached:
+            self._unswept.append(queue)
+            return
         if entry is None or not entry.root:
             return
         length, value_type = length_of_root(entry.root), int(entry.value_type)
@@ -190,8 +194,8 @@ class _ShardWaiters:
     def sweep(self) -> None:
         """Checks the next `SWEPT_KEYS_MAX` keys for missed wake-ups, in round-robin order."""
         self._unswept = self._unswept or list(self.queues.values())
-        for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
-            self.wake(self._unswept.pop())
+        for queue in [self._unswept.pop() for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept)))]:
+            self.wake(queue)
 
     def send_wake_ups(self, now_ns: int) -> None:
         """Responds to each node's pending update with the ids of its woken waiters. A node with no pending update gets

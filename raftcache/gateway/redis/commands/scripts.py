@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import BatchTooLarge, RaftCacheError
+from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -103,6 +103,10 @@ class _ScriptBridge:
         that error instead, even if the script has caught it.
         """
         done(self._refusal or outcome)
+
+    def is_suspended(self) -> bool:
+        """Returns whether the command that the script has called waits for the disk."""
+        return self._view.is_suspended
 
     def respond(self, request: list[bytes]) -> list[bytes] | None:
         """Returns the response to one request of the Lua process: to run a command (`call`), to hash a string (`sha1`)
@@ -281,7 +285,9 @@ class ScriptCommands:
         code, flags = _parse_shebang(source)
         lookahead = view.lookahead
         transcript: Transcript | None = None
-        if lookahead.transcripts and lookahead.transcripts[0][0] is view.call.commands[view.position]:
+        if view.may_suspend:
+            lookahead.transcripts.clear()  # Only an ordinary run can wait.
+        elif lookahead.transcripts and lookahead.transcripts[0][0] is view.call.commands[view.position]:
             transcript = lookahead.transcripts.popleft()[1]
         elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
             return speculative
@@ -317,7 +323,15 @@ class ScriptCommands:
     ) -> None:
         """Starts an ordinary run of a script. `request` is its first message to the Lua process."""
         self._interpreter.run(
-            ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, partial(bridge.end, done), call.user)
+            ScriptRun(
+                request,
+                call.sender,
+                call.deadline_ns,
+                bridge.respond,
+                partial(bridge.end, done),
+                call.user,
+                bridge.is_suspended,
+            )
         )
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
@@ -330,7 +344,12 @@ class ScriptCommands:
         scripts: list[list[bytes]] = []
         most = max(1, SCRIPTS_MAX >> min(view.lookahead.given_up, 16))
         for arguments, protocol in view.lookahead.commands_from(view.call, view.position, most):
-            if group.size >= MESSAGE_BYTES or not self._add_to_group(group, view, arguments, protocol):
+            try:
+                if group.size >= MESSAGE_BYTES or not self._add_to_group(group, view, arguments, protocol):
+                    break
+            except NotCached:
+                if not scripts:
+                    raise
                 break
             scripts.append(arguments)
         return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None

@@ -239,6 +239,7 @@ class MergedReads(Sender):
         for part in self._parts:
             assert part.operation is not None, "the request is not prepared"
             built = Request(None, part.operation, request.routed_slot, deadline_ns, request.shard, ordered=True)
+            built.pipelined = bool(self._tokens)
             context.submit(self, request, built)
             self._tokens.append(built.token)
 

@@ -7,6 +7,7 @@ about connections.
 - `executor`: runs leader calls in batches, and runs them again after a conflict.
 - `batch`: which calls commit together, and the operation that commits or confirms them.
 - `running_call`: the progress of one leader call through its commands.
+- `cold_calls`: how a call waits for the disk.
 - `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `command_table`: the definition of a command, and the lookup by name.
 - `syntax`: declares and parses the arguments of a command.

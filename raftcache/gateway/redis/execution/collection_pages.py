@@ -9,7 +9,7 @@ from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.collections.pager import PageSource
-from raftcache.statemachine.model.collection_records import id_of_root, page_prefix, page_record_key
+from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.operations import KeyEntry
 
 
@@ -37,6 +37,11 @@ class CollectionPages(PageSource):
             raise CollectionChanged("another client has changed the collection that the command reads")
         self._meter.count_page_read(len(page))
         return page
+
+    def read_ahead(self, numbers: list[int]) -> None:
+        if self._reader.is_cold():
+            for number in numbers:
+                self._reader.request(page_record_key(self._prefix, number), PAGES)
 
     def count_kept_page(self, size: int, items: int) -> None:
         """Counts a page of about `size` bytes that stays in memory. Raises: `BatchTooLarge`, `Overloaded`."""

@@ -12,10 +12,12 @@ module `limits` bounds all other costs.
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
+from raftcache.gateway.redis.execution.cold_calls import suspendable
 from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
@@ -356,6 +358,8 @@ class CommandTable:
                         f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
                     )
             view.may_add = command.creates_keys
+            if view.may_suspend and command.needs is not RequiredRight.EVAL:
+                return SteppedReply(suspendable(partial(command.parser.call, command.run, arguments, view)))
             reply: Any = command.parser.call(command.run, arguments, view)
             # Compiled generators have no common class.
             return SteppedReply(reply) if hasattr(reply, "__next__") else reply

@@ -19,6 +19,7 @@ Rules of this file:
   become replies.
 - A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
+- A call that waits for the disk may be overtaken (`cold_calls`). A connection has one call per slot in flight.
 - A retried call gets `WrongShard` only from the log, because its sender concludes that no attempt has taken effect.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
@@ -35,6 +36,7 @@ from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
     NamespaceNotFound,
+    NotCached,
     NotLeader,
     Overloaded,
     RaftCacheError,
@@ -44,11 +46,12 @@ from raftcache.errors import (
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.gateway.redis.execution.cold_calls import suspend
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
-from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.leader_reader import LeaderReader
@@ -221,6 +224,10 @@ class LeaderExecutor:
                     return
             except Mispredicted:
                 run.reset()
+            except NotCached:
+                self._restart_later(batch, view, run)
+                if not batch.holds_slot:
+                    return
             except RaftCacheError as refusal:
                 if isinstance(refusal, CollectionChanged) and run.view is not None:
                     self._on_conflict(batch, run.view.stored_keys())
@@ -259,6 +266,7 @@ class LeaderExecutor:
         if now_ns >= call.deadline_ns:
             raise DeadlineExpired(f"the deadline passed before the commands had run at the leader of slot {call.slot}")
         view = run.view or run.begin(shared)
+        shared.reader.wait_for_pages = partial(self._suspend, batch, shared, run, view) if view.may_suspend else None
         if run.has_next_command() and batch.is_full(shared, now_ns):
             batch.postpone_unfinished()
             return True
@@ -273,8 +281,9 @@ class LeaderExecutor:
                     run.steps = reply.steps
                 else:
                     run.add_reply(reply)
-            if run.steps is not None and not self._run_steps(run, run.steps):
-                self._make_due(batch)
+            if run.steps is not None and not self._run_steps(run, view, run.steps):
+                if not view.is_suspended:
+                    self._make_due(batch)
                 return False
             if run.has_next_command() and self._budget.spent():
                 self._make_due(batch)
@@ -287,12 +296,12 @@ class LeaderExecutor:
         self._turn_bytes += len(run.response)
         return True
 
-    def _run_steps(self, run: RunningCall, steps: Steps) -> bool:
-        """Continues a long command until it ends or the time budget is spent. Returns whether it has ended."""
+    def _run_steps(self, run: RunningCall, view: SlotView, steps: Steps) -> bool:
+        """Continues a long command until it ends, is suspended or has spent the turn. Returns whether it has ended."""
         reply: object
         try:
             next(steps)
-            while not self._budget.spent():
+            while not (view.is_suspended or self._budget.spent()):
                 next(steps)
         except StopIteration as end:
             reply = end.value
@@ -318,6 +327,33 @@ class LeaderExecutor:
         else:
             # Continue at once. Otherwise each script of a batch would cost an event-loop iteration.
             self._advance(batch)
+
+    # --- Waiting for the disk -----------------------------------------------------------------------------------------
+
+    def _restart_later(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> None:
+        """Has the running call begin again when its pages are loaded. Raises: `Unavailable`."""
+        run.request_keys(self._table, shared.reader)
+        run.restarts += 1
+        if batch.holds_slot:
+            batch.unfinished.popleft().reset()
+            self._node.env.prefetcher.wait(partial(self._enqueue, run))
+        else:
+            batch.discard_run()
+            self._node.env.prefetcher.wait(partial(self._make_due, batch))
+
+    def _suspend(self, batch: CallBatch, shared: BatchView, run: RunningCall, view: SlotView) -> None:
+        """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
+        run.request_keys(self._table, shared.reader)
+        view.is_suspended = True
+        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view))
+        suspend()
+
+    def _resume(self, batch: CallBatch, run: RunningCall, view: SlotView) -> None:
+        view.is_suspended = False
+        if run.view is view and run.steps is not None:
+            self._make_due(batch)
+        else:
+            self._schedule()  # The Lua interpreter runs the commands of a script.
 
     # --- Ending -------------------------------------------------------------------------------------------------------
 

@@ -2,16 +2,22 @@
 slot's leader runs atomically.
 """
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.execution.command_table import Steps
+from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
+from raftcache.gateway.redis.execution.command_table import CommandTable, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
@@ -41,6 +47,10 @@ class RunningCall:
         """The encoded result of the last run. It is valid only once the batch's writes are committed, or its reads
         confirmed.
         """
+        self.restarts = 0
+        """How many runs have ended at a page that was not cached."""
+        self._unrequested_keys: Iterator[bytes] | None = None
+        self._requested_keys: list[bytes] = []
         self._limits = gateway.limits
         self._done = done
         self._aborted = False
@@ -50,6 +60,7 @@ class RunningCall:
         """Starts a run of the commands on top of `batch`, and returns its view."""
         call = self.call
         view = self.view = SlotView(batch, call, self.meter, self._limits)
+        view.may_suspend = self.restarts >= RESTARTS_MAX
         if call.watch_versions:
             absent_since = {
                 call.commands[position][1]: int(version[1:])
@@ -58,6 +69,13 @@ class RunningCall:
             }
             self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
         return view
+
+    def request_keys(self, table: CommandTable, reader: LeaderReader) -> None:
+        """Requests the pages of the next keys that the commands name. Raises: `Unavailable`."""
+        unrequested = self._unrequested_keys = self._unrequested_keys or _keys_of(table, self.call)
+        missing = [key for key in self._requested_keys if not reader.request(key, self.call.namespace)]
+        later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))
+        self._requested_keys = missing + [key for key in later if not reader.request(key, self.call.namespace)]
 
     def has_next_command(self) -> bool:
         """Returns whether the run has another command to execute. It has none once a watched key has changed."""
@@ -99,6 +117,16 @@ class RunningCall:
             self.view, self.replies, self.steps, self.failure = None, [], None, None
             outcome = outcome.with_traceback(None)
         self._done(outcome)
+
+
+def _keys_of(table: CommandTable, call: LeaderCall) -> Iterator[bytes]:
+    """Yields the keys that the valid commands of `call` name."""
+    for arguments in call.commands:
+        try:
+            keys = table.find(arguments).keys(arguments)
+        except CommandError:
+            keys = []
+        yield from keys
 
 
 def _is_absent_version(version: bytes) -> bool:

@@ -6,7 +6,7 @@ atomically, and a batch is a series of calls that commit together.
     `LeaderReader`   the leader's state machine
 
 Rules of this file:
-- Nothing waits. A key is read from the state machine when a command first looks at it, and only once in a batch.
+- A key is read from the state machine when a command first looks at it, and only once in a batch.
 - A call changes the `BatchView` only when it has ended well. So a call that is refused or stopped leaves nothing there.
 - A key becomes a condition of the commit only if a command has looked at its stored state.
 - The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
@@ -230,6 +230,10 @@ class SlotView:
         """Tells the client's node how to retry a blocking read, such as XREAD, that has found nothing.
         `LeaderResult.wait_hint` describes the format.
         """
+        self.may_suspend = False
+        """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`cold_calls`)."""
+        self.is_suspended = False
+        """Whether the running command waits for the disk, so that its next step would achieve nothing."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that this call has read from the shard, except those that its batch had read already. None stands

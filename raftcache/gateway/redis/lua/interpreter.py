@@ -62,6 +62,8 @@ class ScriptRun:
     """Called once with the script's encoded reply, or with the error that ended it."""
     user: int = 0
     """The id of the user in whose process the script runs."""
+    is_suspended: Callable[[], bool] | None = None
+    """Returns whether `respond` cannot go on for now. Its owner then calls `LuaInterpreter.turn` when it can."""
 
 
 class _UserScripts:
@@ -125,15 +127,25 @@ class LuaInterpreter:
         if not self._users:
             return
         self._budget.restart()
-        while self._users:
+        skipped = 0
+        while skipped < len(self._users):
             user, scripts = next(iter(self._users.items()))
             self._users.move_to_end(user)
-            if scripts.process is not None or self._running_count < RUNNING_MAX:
+            if self._can_serve(scripts):
                 self._serve(user, scripts)
-            if self._budget.spent():
+                skipped = 0
+            else:
+                skipped += 1
+            if self._users and self._budget.spent():
+                self._schedule()
                 break
-        if self._users:
-            self._schedule()
+
+    def _can_serve(self, scripts: _UserScripts) -> bool:
+        """Returns whether a user's first script may start or go on."""
+        if scripts.request is None:
+            return scripts.process is not None or self._running_count < RUNNING_MAX
+        is_suspended = next(iter(scripts.by_sender.values()))[0].is_suspended
+        return is_suspended is None or not is_suspended()
 
     def _serve(self, user: int, scripts: _UserScripts) -> None:
         """Advances the first of the `scripts` of `user` by one step, and passes on its outcome if it has ended."""

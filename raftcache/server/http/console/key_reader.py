@@ -8,16 +8,19 @@ Rules of this file:
 Caveat: the reads are not linearizable. A leader that was deposed a moment ago may still answer.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
 
 from msgspec import Struct
 
-from raftcache.errors import Unavailable
-from raftcache.ids import ShardId
+from raftcache.errors import NotCached, RaftCacheError, Unavailable
+from raftcache.ids import NodeId, ShardId
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
 from raftcache.server.http.console.text import abbreviated, leading_part, printable
 from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
 from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
@@ -94,6 +97,8 @@ class ValuePreview(Struct):
     """
 
 
+ATTEMPTS_MAX = 4 * ELEMENTS_MAX
+"""How often a read is tried whose pages are not cached. Each element of a preview may take a few attempts."""
 CONSOLE_KEYS = Rpc(123, ListingRequest, KeyListing, timeout_ms=3000)
 """The RPC that lists keys of a shard that the receiver leads."""
 CONSOLE_VALUE = Rpc(124, PreviewRequest, ValuePreview | None, timeout_ms=3000)
@@ -108,8 +113,20 @@ class KeyReader:
 
     def serve(self) -> None:
         """Starts to respond to the key browsers of all nodes."""
-        self._node.env.rpc.serve(CONSOLE_KEYS, self._list)
-        self._node.env.rpc.serve(CONSOLE_VALUE, self._preview)
+        self._node.env.rpc.serve_deferred(CONSOLE_KEYS, partial(self._respond, self._list, ATTEMPTS_MAX))
+        self._node.env.rpc.serve_deferred(CONSOLE_VALUE, partial(self._respond, self._preview, ATTEMPTS_MAX))
+
+    def _respond(
+        self, read: Callable[[Any], Any], attempts: int, caller: NodeId, request: object, respond: OnResponse[Any]
+    ) -> None:
+        """Responds with the result or the error of `read`, once the pages that it needs are loaded."""
+        try:
+            respond(read(request))
+        except RaftCacheError as error:
+            if isinstance(error, NotCached) and attempts > 1:
+                self._node.env.prefetcher.wait(partial(self._respond, read, attempts - 1, caller, request, respond))
+            else:
+                respond(error)
 
     def _list(self, request: ListingRequest) -> KeyListing:
         """Returns the requested keys of a shard. They are fewer than the limit if their values are large."""

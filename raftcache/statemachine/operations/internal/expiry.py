@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from raftcache.formats import U32
 from raftcache.ids import Term
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.lease_records import LEASES
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
+from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LEASES
 from raftcache.statemachine.model.ttl import lifetime_after_use
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables import leases
@@ -26,6 +26,14 @@ class Expire(MaintenanceOperation):
     term: Term
     keys: list[bytes]
     namespace: U32 = DEFAULT_NAMESPACE
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        found = [data_prefix(self.namespace) + key for key in self.keys]
+        if self.namespace == LEASES:
+            for key in self.keys:
+                if len(found) < 2 * len(self.keys) + LEASE_KEYS_MAX:
+                    found += table.lease_record_keys(int.from_bytes(key[-8:]))
+        return found
 
     def execute(self, table: KeyTable) -> None:
         """Removes the expired keys. Expired leases are left to `table.pending_work`, which the state machine runs next."""

@@ -7,7 +7,7 @@ from raftcache.ids import Term
 from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.pages import PageDeleter
+from raftcache.statemachine.tables.pages import PageDeleter, garbage_pages
 
 
 @dataclass(slots=True)
@@ -20,6 +20,12 @@ class CollectGarbage(MaintenanceOperation):
     keys: list[bytes]
     pages_max: U16
     namespace: U32 = GARBAGE
+
+    def step_records(self) -> int:
+        return self.pages_max
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return garbage_pages(table, self.keys, self.pages_max)
 
     def execute(self, table: KeyTable) -> None:
         deleter = PageDeleter(table, self.pages_max)

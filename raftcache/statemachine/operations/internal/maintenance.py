@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from raftcache.config.settings import LimitsSection
 from raftcache.formats import U32
 from raftcache.ids import Slot, Term
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import check_key
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.operation import (
@@ -50,6 +51,12 @@ class MaintenanceOperation(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
+
+    def step_records(self) -> int:
+        return len(self.keys)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return [data_prefix(self.namespace) + key for key in self.keys]
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))

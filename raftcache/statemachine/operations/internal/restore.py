@@ -25,7 +25,7 @@ from raftcache.statemachine.operations.operation import (
     check_internal,
 )
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 
 
 @dataclass(slots=True)
@@ -117,6 +117,12 @@ class Restore(Operation):
             check_integer("expire_at_ms", saved.expire_at_ms, lo=0)
             check_ttl(saved.sliding_ms, TtlKind.FIXED)
         return SHARD_WIDE
+
+    def step_records(self) -> int:
+        return len(self.keys)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return record_keys_of([saved.key for saved in self.keys], self.namespace)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + sum(

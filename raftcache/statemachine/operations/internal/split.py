@@ -127,6 +127,12 @@ class ImportRecords(SplitOperation):
             self.checksum is None or self.checksum == split_copy_checksum(hashes.record_count(), hashes.total()),
         )
 
+    def step_records(self) -> int:
+        return len(self.records)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return [key for key in self.record_keys if key.startswith(TABLE_DATA)]
+
     def request_bytes(self) -> int:
         size = sum(map(len, self.record_keys)) + sum(map(len, self.records))
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.records) + size

@@ -22,7 +22,8 @@ from raftcache.statemachine.operations.conditions import (
     all_hold,
     conditions_bytes,
 )
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.write_set import WriteSet
 
 PUT_OVERHEAD_BYTES: Final = 128
@@ -126,6 +127,9 @@ class PutMany(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return record_keys_of(self.keys[:LOOKUPS_AT_ONCE], self.namespace)
 
     def request_bytes(self) -> int:
         size = sum(map(len, self.keys)) + sum(map(len, self.values))

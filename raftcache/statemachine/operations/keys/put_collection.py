@@ -6,11 +6,14 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.formats import U32
 from raftcache.ids import Slot
-from raftcache.statemachine.model.collection_records import check_root
+from raftcache.statemachine.model.collection_records import PAGES, check_root, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyOperation
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
+from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _FREED_PAGE_BYTES: Final = 8
@@ -47,6 +50,15 @@ class PutCollection(KeyOperation):
         check_root(self.root)
         check_ttl(self.ttl_ms, self.ttl_kind)
         return self.check_key(limits, internal=internal)
+
+    def step_records(self) -> int:
+        return 1 + len(self.spliced) + len(self.freed)
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        prefix = page_prefix(slot_in(self.namespace, self.key), id_of_root(self.root))
+        numbers = [number for number, _ in self.spliced] + self.freed[:DELETED_AT_ONCE_MAX]
+        pages = [page_record_key(prefix, number) for number in numbers]
+        return record_keys_of([self.key], self.namespace) + record_keys_of(pages, PAGES)
 
     def request_bytes(self) -> int:
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)

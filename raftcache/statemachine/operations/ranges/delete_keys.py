@@ -8,6 +8,7 @@ applied, and the state machine may pause after each. No read is served during th
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from struct import Struct
 from typing import Final
 
@@ -18,9 +19,9 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 
 _LENGTH: Final = Struct(">I")
 _LENGTH_BYTES: Final = 4
@@ -81,6 +82,9 @@ class DeleteKeys(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys()]
+
+    def lookups(self, table: KeyTable) -> list[bytes]:
+        return record_keys_of(list(islice(self.keys(), LOOKUPS_AT_ONCE)), self.namespace)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.packed_keys)

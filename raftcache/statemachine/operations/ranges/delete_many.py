@@ -53,6 +53,9 @@ class DeleteMany(Operation):
     def accesses(self) -> Sequence[KeyAccess]:
         return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
+    def step_records(self) -> int:
+        return len(self.keys)
+
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
 

@@ -2,9 +2,11 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import NotCached
 from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
@@ -110,7 +112,14 @@ class ListKeys(KeyspaceRead):
                 or key_bytes >= PAGE_KEY_BYTES_MAX
             ):
                 return cursor
-            entry = table.get_by_stored_key(key, self.namespace)
+            try:
+                entry = table.get_by_stored_key(key, self.namespace)
+            except NotCached:
+                most = min(PAGE_KEYS_MAX - visited, table.namespaces.keys_within(self.namespace, PAGE_BYTES_MAX))
+                wanted = max(self.limit, visited) - len(page.entries)
+                for _, later in islice(order.keys.since(cursor), max(0, min(most, wanted))):
+                    table.records.request(data_prefix(self.namespace) + later)
+                raise
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
             visited, size, last = visited + 1, size + len(entry.value), cursor
             key_bytes += len(entry.key)

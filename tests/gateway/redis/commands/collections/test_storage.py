@@ -364,6 +364,6 @@ def test_the_deletion_of_pages_stops_when_a_restore_begins(servers: RedisServers
     step = CollectGarbage(replica.raft.term, replica.machine.first_keys(GARBAGE, 1), 1)
     result = servers.nodes.ask(leader, step, shard=SHARD)
     engine.registry.restoring = True
-    engine.page_gc._on_deleted(replica, result)
+    engine.page_gc._continue(replica, result)
     engine.registry.restoring = False
     assert not engine.page_gc._in_flight

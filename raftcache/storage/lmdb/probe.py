@@ -1,0 +1,196 @@
+"""Finds out whether LMDB would wait for the disk, and requests the pages that it would wait for.
+
+A probe walks down the tree of the last commit, as LMDB will, but only through pages that are cached. It cannot see
+below a missing page, so a large value in a cold leaf takes two probes. The open write transaction differs from that
+commit only in pages that LMDB holds in memory.
+
+The answer is a hint. At a page that makes no sense it is "cached", so that the read itself finds the damage.
+"""
+
+import os
+from typing import Final
+
+from raftcache.errors import Corruption
+from raftcache.statemachine.model.records import RecordAccess
+from raftcache.storage.fs.page_cache import CachedFile
+from raftcache.storage.fs.prefetch import Prefetcher
+from raftcache.storage.lmdb.pages import (
+    HEADER_BYTES,
+    LARGE_VALUE,
+    NODE_BYTES,
+    MetaPage,
+    _node,
+    _u16,
+    _u64,
+    read_root,
+)
+
+LEAVES_PER_BRANCH: Final = 64
+"""How many leaves a probe of a range assumes below a branch page that is not cached."""
+RUN_BYTES_MAX: Final = 64 << 20
+"""The most bytes that are requested for one value. A larger size may be damage."""
+
+
+class PageProbe:
+    """Probes lookups and ranges in one LMDB file. Both raise `Corruption` once the disk has failed to load a page."""
+
+    def __init__(self, path: str, prefetcher: Prefetcher) -> None:
+        """Raises: `OSError`, `Corruption`."""
+        self.is_outdated = False
+        """Whether the file has a newer commit than the one that was probed last. The owner sets it."""
+        self._prefetcher = prefetcher
+        self._file = CachedFile(path, 2 * os.stat(path).st_size)
+        self._meta = MetaPage(read_root(self._file.descriptor))
+        self._upper_pages: dict[int, bytes] = {}
+        """Pages of the two top levels that probes have read. They are used too often to be evicted."""
+        self._missing_pages = 0
+        self._records_left = self._bytes_left = self._records_per_leaf = 0
+        """What the probe of a range has yet to cover, and how many records it assumes in a leaf that is not cached."""
+
+    def request(self, key: bytes, access: RecordAccess) -> bool:
+        """Implements `Records.request`. Raises: `Corruption`, `OSError`."""
+        self._begin()
+        try:
+            self._visit_key(key, access)
+        except IndexError:
+            pass
+        self._prefetcher.count_probe(self._missing_pages)
+        return not self._missing_pages
+
+    def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
+        """Implements `Records.request_range`. Raises: `Corruption`, `OSError`.
+
+        Its misses do not make lookups be probed, or the scrub would slow down a node whose clients use only cached keys.
+        """
+        self._begin()
+        tree = self._meta.records
+        self._records_left, self._bytes_left = most, bytes_max or 1 << 60
+        self._records_per_leaf = max(1, tree.entries // max(1, tree.leaf_pages))
+        try:
+            if tree.depth:
+                self._visit_range(tree.root_page, tree.depth, lo, hi, with_values=bytes_max > 0)
+        except IndexError:
+            pass
+        if not self._missing_pages:
+            self._prefetcher.count_probe(0)
+        return not self._missing_pages
+
+    def _begin(self) -> None:
+        """Prepares a probe of the file's last commit."""
+        if self._file.failure:
+            raise Corruption(self._file.failure)
+        self._missing_pages = 0
+        if self.is_outdated:
+            meta = MetaPage(read_root(self._file.descriptor))
+            if (size := meta.page_count * meta.page_bytes) > self._file.size_max:
+                self._file = CachedFile(self._file.path, 2 * size)
+            self._meta, self._upper_pages, self.is_outdated = meta, {}, False
+
+    def _visit_key(self, key: bytes, access: RecordAccess) -> None:
+        number, parent, position = self._meta.records.root_page, b"", 0
+        for level in range(self._meta.records.depth, 0, -1):
+            page = self._page(number, level)
+            if page is None:
+                return
+            at = _search(page, key)
+            if level > 1:
+                number, parent, position = _child(page, at), page, at
+            elif _key(page, at) == key:
+                self._visit_value(page, at, whole=access is RecordAccess.GET)
+                if access is RecordAccess.DELETE and parent:
+                    self._visit_neighbours(parent, position, page, at)
+
+    def _visit_neighbours(self, parent: bytes, position: int, leaf: bytes, at: int) -> None:
+        """Visits the neighbours that LMDB may read when it deletes node `at` of `leaf`, the child `position` of
+        `parent`. It refills a sparse leaf from one of them, and moves on to the right one from the last node.
+        """
+        count = _node_count(leaf)
+        is_sparse = count <= 3 or 2 * _u16(leaf, 14) > len(leaf)
+        if is_sparse and position:
+            self._is_cached(_child(parent, position - 1), 1)
+        if (at == count - 1 or (is_sparse and not position)) and position + 1 < _node_count(parent):
+            self._is_cached(_child(parent, position + 1), 1)
+
+    def _visit_range(self, number: int, level: int, lo: bytes, hi: bytes | None, *, with_values: bool) -> None:
+        """Visits the records from `lo` on below one page. Like a cursor, it ends with the first one beyond `hi`."""
+        page = self._page(number, level)
+        if page is None:
+            leaves = 1 if level == 1 else LEAVES_PER_BRANCH
+            self._records_left -= leaves * self._records_per_leaf
+            self._bytes_left -= leaves * self._meta.page_bytes // 2
+            return
+        first, count = _search(page, lo) if lo else 0, _node_count(page)
+        if level == 1:
+            self._records_per_leaf = count
+            first += int(_key(page, first) < lo)
+        for at in range(first, count):
+            if self._records_left <= 0 or self._bytes_left <= 0:
+                return
+            is_beyond = hi is not None and (level == 1 or at > 0) and _key(page, at) >= hi
+            if is_beyond:
+                self._records_left = 1
+            if level > 1:
+                self._visit_range(_child(page, at), level - 1, lo if at == first else b"", hi, with_values=with_values)
+            else:
+                self._records_left -= 1
+                self._bytes_left -= self._visit_value(page, at, whole=with_values)
+
+    def _visit_value(self, leaf: bytes, at: int, *, whole: bool) -> int:
+        """Visits the first or all overflow pages, if any, of the record at position `at`. Returns the value's size."""
+        offset = _node_offset(leaf, at)
+        size, flags, key_bytes = _node(leaf, offset)
+        if flags == LARGE_VALUE:
+            pages = (HEADER_BYTES + min(size, RUN_BYTES_MAX) - 1) // self._meta.page_bytes + 1 if whole else 1
+            self._is_cached(_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
+        return size
+
+    def _page(self, number: int, level: int) -> bytes | None:
+        """Returns a branch or leaf page, or None if it was requested. Raises: `IndexError` if it is damaged."""
+        page = self._upper_pages.get(number)
+        if page is None and self._is_cached(number, 1):
+            page = os.pread(self._file.descriptor, self._meta.page_bytes, number * self._meta.page_bytes)
+            if _u64(page, 0) != number or _node_count(page) <= 0:
+                raise IndexError(number)
+            if level > 2 and level >= self._meta.records.depth - 1:
+                self._upper_pages[number] = page
+        return page
+
+    def _is_cached(self, first: int, count: int) -> bool:
+        """Returns whether `count` pages from `first` on should be read now, and requests them otherwise."""
+        if first + count > self._meta.page_count:
+            raise IndexError(first)
+        offset, size = first * self._meta.page_bytes, count * self._meta.page_bytes
+        if self._file.is_cached(offset, size) or not self._prefetcher.request(self._file, offset, size):
+            return True
+        self._missing_pages += count
+        return False
+
+
+def _search(page: bytes, key: bytes) -> int:
+    """Returns the position of the last node of `page` whose key is at most `key`, or 0 if there is none."""
+    lo, hi = 0, _node_count(page)
+    while hi - lo > 1:
+        middle = (lo + hi) >> 1
+        if _key(page, middle) <= key:
+            lo = middle
+        else:
+            hi = middle
+    return lo
+
+
+def _node_count(page: bytes) -> int:
+    return (_u16(page, 12) - HEADER_BYTES) >> 1
+
+
+def _node_offset(page: bytes, at: int) -> int:
+    return _u16(page, HEADER_BYTES + 2 * at)
+
+
+def _key(page: bytes, at: int) -> bytes:
+    start = _node_offset(page, at) + NODE_BYTES
+    return page[start : start + _u16(page, start - 2)]
+
+
+def _child(branch: bytes, at: int) -> int:
+    low, high, _ = _node(branch, _node_offset(branch, at))
+    return low | high << 32

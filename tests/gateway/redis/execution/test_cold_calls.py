@@ -1,0 +1,112 @@
+"""Redis commands on pages that are not cached: they reply as ever, and the event loop waits for no page."""
+
+import gc
+
+import pytest
+
+from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, _CommandStack
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, Words, script
+from tests.framework.nodes.replica_state import cold_pages, make_cold
+
+pytestmark = pytest.mark.slow
+
+NAMES = [f"k{number}" for number in range(150)]
+SUM = "local n = 0 for i = 0, 49 do n = n + redis.pcall('incr', 'k' .. i) end return n"
+PIPELINES: list[list[Words]] = [
+    ["GET k1", "SET k1 7", "GET k1", "GET k2", "INCR k2", "GET k2"],
+    [f"GET {name}" for name in NAMES],
+    [f"SET {name} 2" for name in NAMES],
+    ["MGET " + " ".join(NAMES)],
+    ["MULTI", *[f"INCR {name}" for name in NAMES], "EXEC"],
+    [script(COUNT, name) for name in NAMES[:20]],
+    [script(SUM, "k0")],
+    ["HGET hash k7", "HSET hash k99 2 new 3", "HDEL hash k50"],
+    ["HMGET hash " + " ".join(NAMES)],
+    ["ZADD ranks " + " ".join(f"{number % 7} {name}" for number, name in enumerate(NAMES)), "ZRANGE ranks 0 -1"],
+    ["LPUSH list a", "RPOP list 40", "LRANGE list 0 -1"],
+    [script("redis.call('incr', 'k3') return redis.call('lrange', KEYS[1], 0, -1)", "list")],
+    ["BLPOP list 0"],
+    ["KEYS k*"],
+    ["SCAN 0 COUNT 100"],
+    ["MULTI", "KEYS k1*", "SET k5 1", "DBSIZE", "EXEC"],
+    ["DEL hash ranks"],
+    ["DEL " + " ".join(NAMES * 80)],
+    ["FLUSHDB", "DBSIZE"],
+]
+
+
+def filled(count: int = 1, **options: RedisSection) -> Wire:
+    """Returns a client of the leader of a database with plain keys, and with collections of many pages."""
+    servers = RedisServers(count, kind="pinned", limits=LimitsSection(collection_page_bytes=128), **options)
+    wire, pairs = servers.connect(servers.nodes.lead()), " ".join(f"{name} 1" for name in NAMES)
+    wire.pipeline(f"MSET {pairs}", f"HSET hash {pairs}", f"RPUSH list {pairs}", "ZADD ranks 1 " + " 1 ".join(NAMES))
+    return wire
+
+
+def test_commands_reply_as_with_cached_pages() -> None:
+    """Each kind of command runs once in effect, and neither the leader nor a follower waits for a page."""
+    warm, cold = filled(), filled(3)
+    for commands in PIPELINES:
+        # These also write a garbage record or the catalog, whose few pages are not requested.
+        with cold_pages(cold.servers.nodes, faults_max=4 if commands[0] in ("DEL hash ranks", "FLUSHDB") else 0):
+            assert warm.pipeline(*commands) == cold.pipeline(*commands)
+
+
+@pytest.mark.parametrize(
+    "command", ["MGET " + " ".join(NAMES), "SCAN 0 COUNT 150", "LRANGE long 0 -1"], ids=lambda text: text[:4]
+)
+def test_a_long_command_requests_many_pages_at_once(command: str) -> None:
+    """It waits for the disk far less often than once for each page."""
+    servers = RedisServers(1, kind="pinned")
+    wire, cache = servers.connect(servers.nodes[1]), servers.nodes[1].page_cache
+    wire.pipeline(*[f"SET {name} 1" for name in NAMES], "RPUSH long" + f" {'x' * 400}" * 300, "SCAN 0")
+    with cold_pages(servers.nodes):
+        wire.call(command)
+    assert 2 * cache.waits < cache.prefetcher.reads
+
+
+def test_other_calls_pass_one_that_waits_for_the_disk() -> None:
+    """The slot goes on reading and committing, and the late call sees their writes."""
+    wire = filled()
+    nodes, other = wire.servers.nodes, wire.servers.connect(wire.servers.nodes[1])
+    make_cold(nodes)
+    other.call("HSET hot a 1")
+    with nodes[1].page_cache.hanging():
+        wire.send("MULTI", "HINCRBY hot a 10", "HGET hash k7", "EXEC")
+        nodes.run()
+        assert [2, b"2"] == [other.call("HINCRBY hot a 1"), other.call("HGET hot a")]
+    assert [12, b"1"] == wire.replies(4)[-1]
+
+
+def test_a_suspended_read_sees_one_version_of_its_collection() -> None:
+    """A write of pages before and behind the place where the read waits is seen wholly or not at all."""
+    wire = filled()
+    node, other = wire.servers.nodes[1], wire.servers.connect(wire.servers.nodes[1])
+    wire.call("RPUSH list" + " element" * 2_000)
+    make_cold(wire.servers.nodes)
+    other.pipeline("LINDEX list 0", "LINDEX list -1")
+    wire.send("LRANGE list 0 -1")
+    waits = node.page_cache.waits
+    while node.page_cache.waits < waits + RESTARTS_MAX + 2:
+        assert node.scheduler.step()
+    with node.page_cache.hanging():
+        wire.servers.nodes.run()
+        other.pipeline("MULTI", "LSET list 0 new", "LSET list -1 new", "EXEC")
+    (elements,) = wire.replies(1)
+    assert [b"new", b"new"] == [elements[0], elements[-1]]
+
+
+@pytest.mark.parametrize("command", ["HINCRBY hash k7 1", script(SUM, "k0")], ids=["command", "script"])
+def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> None:
+    """It has no effect, and leaves no memory and no stack behind."""
+    wire = filled(settings=RedisSection(deadline_ms=2_000))
+    servers = wire.servers
+    make_cold(servers.nodes)
+    with servers.nodes[1].page_cache.hanging():
+        assert isinstance(wire.call(command), str)
+        for _ in range(3):
+            servers.tick()
+        assert 0 == servers.by_node[servers.nodes[1]].env.gateway.in_flight.bytes
+        assert [] == [each for each in gc.get_objects() if type(each) is _CommandStack and not each.dead]
+    assert [b"1", b"1"] == wire.pipeline("HGET hash k7", "GET k0")

@@ -1,0 +1,201 @@
+"""No work of a replica makes the event loop wait for pages that are not cached."""
+
+import pytest
+
+from raftcache.errors import DeadlineExpired
+from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
+from raftcache.shard.request import Request
+from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, Put, PutMany, RevokeLease, Scan
+from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.nodes.caching_client import SteppedCachingClient
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of, make_cold
+from tests.framework.nodes.split_cluster import SplitCluster
+
+pytestmark = pytest.mark.slow
+
+KEYS = [b"key%03d" % number for number in range(300)]
+
+
+def fill(nodes: InProcessCluster, keys: list[bytes] = KEYS, ttl_ms: int = 0) -> InProcessNode:
+    """Writes the keys with themselves as values, and returns the leader."""
+    leader = nodes.lead()
+    assert len(keys) == nodes.ask(leader, PutMany(keys, keys, ttl_ms), shard=SHARD).result.count
+    return leader
+
+
+def test_reads_overwrites_and_their_flush_wait_for_no_page() -> None:
+    """Followers serve cold reads too."""
+    nodes = InProcessCluster()
+    leader = fill(nodes)
+    with cold_pages(nodes):
+        assert [KEYS[7]] * 3 == [nodes.get(node, KEYS[7]).result.entry.value for node in nodes]
+        assert KEYS[50:] == [
+            each.key for each in nodes.ask(leader, Scan(KEYS[50], limit=999), shard=SHARD).result.entries
+        ]
+    with cold_pages(nodes):
+        fill(nodes)
+        nodes.tick(11)
+        leader.page_cache.drop()
+        checkpoint(nodes, leader)
+    assert nodes.caught_up()
+
+
+def test_a_new_key_that_divides_a_block_of_fingerprints_waits_for_no_page() -> None:
+    """That reads all keys of the block."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes, KEYS[:128])
+    with cold_pages(nodes):
+        nodes.put(leader, b"new")
+
+
+@pytest.mark.parametrize(
+    "operations", [[Get(key) for key in KEYS], [Scan(b"", limit=999)], [PutMany(KEYS, KEYS)], [DeleteMany(KEYS, 999)]]
+)
+def test_a_warm_node_notices_cold_pages_after_a_few(operations: list[Get | Scan | PutMany | DeleteMany]) -> None:
+    """That holds even within one step."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    with cold_pages(nodes, known=False, faults_max=4 * PAGES_PER_CHECK):
+        for operation in operations:
+            nodes.ask(leader, operation, shard=None if type(operation) is Get else SHARD, run=False)
+
+
+def test_expiry_and_the_end_of_leases_wait_for_no_page() -> None:
+    """The keys of a lease are found only through its records."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes, ttl_ms=2_000)
+    leases = [nodes.ask(leader, GrantLease(b"{a}", ttl_ms)).result.lease for ttl_ms in (2_000, 60_000)]
+    for number in range(20):
+        nodes.ask(leader, Put(b"{a}%d" % number, b"v", lease=leases[number % 2]))
+    with cold_pages(nodes):
+        nodes.ask(leader, RevokeLease(leases[1]))
+        nodes.until(lambda: not machine_of(leader).record_count, "all keys to be removed")
+
+
+def test_eviction_and_its_warm_up_wait_for_no_page() -> None:
+    """The policy is set when the keys are stored already."""
+    servers = RedisServers()
+    wire = servers.connect()
+    wire.pipeline(*[[b"SET", key, bytes(8_000)] for key in KEYS])
+    with cold_pages(servers.nodes, faults_max=4):  # The catalog reads its own document as ever.
+        assert b"OK" == wire.call("CONFIG SET maxmemory 1100kb maxmemory-policy allkeys-lru")
+        servers.until(lambda: wire.call("DBSIZE") < 150)
+
+
+def test_a_split_waits_for_no_page() -> None:
+    """Both children get all their keys."""
+    nodes = SplitCluster()
+    fill(nodes)
+    with cold_pages(nodes, faults_max=4):
+        children = nodes.split()
+    assert len(KEYS) == sum(nodes.machine(child).key_count for child in children)
+
+
+def test_the_scrub_waits_for_no_page_and_makes_no_lookup_slower() -> None:
+    """Its misses do not start the probing."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=16 << 20)
+    leader = fill(nodes)
+    with cold_pages(nodes, known=False):
+        passes = len(leader.observer.of("scrub_finished"))
+        nodes.until(lambda: len(leader.observer.of("scrub_finished")) > passes + 1, "a whole pass")
+    assert not leader.page_cache.prefetcher.is_probing()
+
+
+def test_the_fetches_of_a_caching_client_wait_for_no_page() -> None:
+    """It gets its copies."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    with cold_pages(nodes):
+        assert KEYS[3] == SteppedCachingClient(leader).hold(*KEYS[:9]).read(KEYS[3])
+
+
+def test_a_backlog_of_small_entries_shares_its_waits() -> None:
+    """Otherwise a follower could never catch up with a leader whose pages are cached."""
+    nodes = InProcessCluster()
+    leader = fill(nodes)
+    follower = next(node for node in nodes if node is not leader)
+    with cold_pages(nodes), follower.page_cache.hanging():
+        for key in KEYS[:100]:
+            nodes.put(leader, key)
+    assert nodes.caught_up()
+    assert follower.page_cache.waits < 20
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_only_a_pipelined_read_waits_for_a_cold_one(is_forwarded: bool) -> None:
+    """It sees no older state than the read before it, although a write comes in between."""
+    nodes = InProcessCluster()
+    leader = fill(nodes, [b"{a}cold", b"{a}hot"])
+    gateway = next(node for node in nodes if (node is not leader) == is_forwarded)
+    gateway.forward_all_reads()
+    make_cold(nodes)
+    nodes.get(leader, b"{a}hot")
+    sequencer = SlotSequencer(list)
+    reads = [
+        Request(key, Get(key), slot_of(key), gateway.clock.monotonic_ns() + 10**9) for key in (b"{a}cold", b"{a}hot")
+    ]
+    replies = [PendingRequest(read) for read in reads]
+    with leader.page_cache.hanging():
+        for read, sink in zip(reads, replies, strict=True):
+            sequencer.admit(read)
+            gateway.server.submit(sequencer.take_ready(), sink)
+        nodes.run()
+        assert b"{a}hot" == nodes.get(leader, b"{a}hot").result.entry.value
+        nodes.put(leader, b"{a}hot", b"new")
+    nodes.run()
+    assert [b"{a}cold", b"new"] == [each.result.entry.value for each in replies]
+
+
+def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
+    """So the memtable stays near its limit."""
+    nodes = InProcessCluster(1, memtable_bytes=100_000)
+    leader = fill(nodes)
+    make_cold(nodes)
+    fill(nodes)
+    leader.page_cache.drop()
+    with leader.page_cache.hanging():
+        writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
+        assert machine_of(leader).write_back.unstored_bytes < 150_000
+    nodes.run()
+    assert all(write.result.succeeded for write in writes)
+
+
+def test_work_ends_even_if_no_page_stays_cached() -> None:
+    """Pages that are evicted again and again are left to page faults."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    make_cold(nodes)
+    leader.page_cache.drop(pages_max=1)
+    assert len(KEYS) == nodes.ask(leader, Scan(b"", limit=999), shard=SHARD).result.count
+    fill(nodes)
+    checkpoint(nodes, leader)
+
+
+def test_a_leader_whose_reads_hang_hands_over() -> None:
+    """Its parked read is served by the next leader, and it catches up when the disk responds again."""
+    nodes = InProcessCluster()
+    leader = fill(nodes)
+    make_cold(nodes)
+    with leader.page_cache.hanging():
+        read = nodes.get(leader, KEYS[0])
+        nodes.put(leader, KEYS[1], b"committed")
+        nodes.until(lambda: read.request.replied, "the read")
+        assert KEYS[0] == read.result.entry.value
+        assert "disk_slow" in leader.observer.names()
+        assert b"committed" == nodes.get(nodes.lead(), KEYS[1]).result.entry.value
+    nodes.until(nodes.caught_up, "the old leader to catch up")
+
+
+def test_a_lone_node_whose_reads_hang_forgets_the_reads_that_time_out() -> None:
+    """They would otherwise pile up."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    make_cold(nodes)
+    with leader.page_cache.hanging():
+        reads = [nodes.get(leader, key, timeout_ns=10**9) for key in KEYS[:100]]
+        nodes.tick(12)
+        assert all(isinstance(read.result, DeadlineExpired) for read in reads)
+        assert not leader.replica().reads
