@@ -174,6 +174,12 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                 "Every request of the node waits this long.",
                 p99_by_node("@eventloop_lag_seconds"),
             ),
+            _graph(
+                "Waiting for disk reads",
+                "percentunit",
+                "The share of the time in which some work waits for data that is not cached.",
+                {_NODE: _rate("@disk_read_wait_seconds_total", "instance")},
+            ),
             _graph("Disk sync, p99", "s", "Every write waits for a sync.", p99_by_node("@wal_fsync_duration_seconds")),
             _graph(
                 "Network round trip",

@@ -32,6 +32,10 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         disk_full=bool(engine.space_guard.disk_low),
         memory_full=bool(engine.space_guard.memory_low),
         eviction_stalls=engine.evictions.stalls,
+        disk_reads=node.env.prefetcher.reads,
+        disk_read_bytes=node.env.prefetcher.read_bytes,
+        disk_read_wait_seconds=node.env.prefetcher.busy_ns / NS_PER_SECOND,
+        loop_major_faults=node.env.prefetcher.major_faults(),
         wal_bytes=engine.wal.log_bytes,
         memtable_bytes=sum(
             each.machine.write_back.unstored_bytes for each in engine.replicas.values() if each.machine is not None

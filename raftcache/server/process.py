@@ -390,7 +390,10 @@ class NodeProcess:
             metrics.loop_lag,
             clock.monotonic_ns,
             stall_ns=config.raft.tick_ns,
-            on_stall=lambda lag_ns: observer.event("loop_stalled", seconds=lag_ns / NS_PER_SECOND),
+            on_stall=lambda lag_ns, faults: observer.event(
+                "loop_stalled", seconds=lag_ns / NS_PER_SECOND, major_faults=faults
+            ),
+            major_faults=major_faults,
         )
         try:
             # The garbage collector may skip what lives as long as the process. That excludes the replicas.

@@ -24,6 +24,12 @@ class NodeFacts:
     disk_free_bytes: int
     sync_ms: float = 0.0
     """How long a write with fsync takes, in milliseconds; 0 if it was not measured."""
+    data_bytes: int = 0
+    """The size of the records of all replicas."""
+    read_wait_percent: int = 0
+    """The share of the last half minute in which some work waited for pages from the disk."""
+    loop_faults_per_second: int = 0
+    """How often the event loop itself waited for a page in that time."""
     files_max: int
     files_open: int
     memory_limit_bytes: int

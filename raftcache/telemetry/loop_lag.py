@@ -25,7 +25,7 @@ class LagObserver(Protocol):
 class LoopLagMonitor:
     """Measures how late the event loop runs a periodic timer, between `start` and `stop`."""
 
-    __slots__ = ("_due_ns", "_handle", "_lags", "_monotonic_ns", "_on_stall", "_stall_ns")
+    __slots__ = ("_due_ns", "_faults", "_handle", "_lags", "_major_faults", "_monotonic_ns", "_on_stall", "_stall_ns")
 
     def __init__(
         self,
@@ -33,9 +33,14 @@ class LoopLagMonitor:
         monotonic_ns: Callable[[], int],
         *,
         stall_ns: int = NS_PER_SECOND,
-        on_stall: Callable[[int], None] | None = None,
+        on_stall: Callable[[int, int], None] | None = None,
+        major_faults: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`lags` receives every measurement. `on_stall` gets each lag of `stall_ns` or more, in nanoseconds."""
+        """`lags` receives every measurement. `on_stall` gets each lag of `stall_ns` or more, in nanoseconds, and
+        by how much the count of `major_faults` has risen meanwhile.
+        """
+        self._major_faults = major_faults
+        self._faults = 0
         self._lags = lags
         self._monotonic_ns = monotonic_ns
         self._stall_ns = stall_ns
@@ -56,6 +61,7 @@ class LoopLagMonitor:
 
     def _arm(self) -> None:
         """Sets the timer for the next probe, and notes when it is due."""
+        self._faults = self._major_faults()
         self._due_ns = self._monotonic_ns() + int(INTERVAL_SECONDS * NS_PER_SECOND)
         self._handle = asyncio.get_running_loop().call_later(INTERVAL_SECONDS, self._probe)
 
@@ -65,5 +71,5 @@ class LoopLagMonitor:
         lag_ns = max(0, self._monotonic_ns() - self._due_ns)
         self._lags.observe(lag_ns / NS_PER_SECOND)
         if lag_ns >= self._stall_ns and self._on_stall is not None:
-            self._on_stall(lag_ns)
+            self._on_stall(lag_ns, self._major_faults() - self._faults)
         self._arm()

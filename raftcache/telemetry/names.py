@@ -42,7 +42,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     ),
     "node_stopped": (EventLevel.INFO, "The node stopped cleanly."),
     "node_fatal": (EventLevel.ERROR, "The process ends at once because going on could lose data."),
-    "loop_stalled": (EventLevel.WARNING, "The event loop was blocked for longer than a tick."),
+    "loop_stalled": (
+        EventLevel.WARNING,
+        "The event loop was blocked for longer than a tick. It waited for `major_faults` pages from the disk meanwhile.",
+    ),
     "file_limit_low": (
         EventLevel.WARNING,
         "The limit of open `files` is too low for limits.connections_max; clients get `for_clients` of them.",
@@ -424,6 +427,18 @@ CERTIFICATE_EXPIRY = _gauge(
 )
 EVICTION_STALLS = _scraped_counter(
     "raftcache_eviction_stalls_total", "Times that a shard's writes had to wait for eviction."
+)
+DISK_READS = _scraped_counter(
+    "raftcache_disk_reads_total", "Reads of pages that were not cached, for which work was parked."
+)
+DISK_READ_BYTES = _scraped_counter(
+    "raftcache_disk_read_bytes_total", "Bytes of the pages that were read for parked work."
+)
+DISK_READ_WAIT = _scraped_counter(
+    "raftcache_disk_read_wait_seconds_total", "Time in which some work was parked for a read of the disk."
+)
+LOOP_MAJOR_FAULTS = _scraped_counter(
+    "raftcache_eventloop_major_faults_total", "Times that the event loop itself waited for a page from the disk."
 )
 NODE_WAL_BYTES = _gauge("raftcache_wal_bytes", "Size of the log on disk, all shards together.")
 NODE_MEMTABLE_BYTES = _gauge("raftcache_memtable_bytes", "Memory of the recent writes that are not in LMDB yet.")

@@ -82,6 +82,10 @@ class NodeSample:
     disk_full: bool = False
     memory_full: bool = False
     eviction_stalls: int = 0
+    disk_reads: int = 0
+    disk_read_bytes: int = 0
+    disk_read_wait_seconds: float = 0.0
+    loop_major_faults: int = 0
     wal_bytes: int = 0
     memtable_bytes: int = 0
     in_flight_requests: int = 0

@@ -199,3 +199,4 @@ def test_a_lone_node_whose_reads_hang_forgets_the_reads_that_time_out() -> None:
         nodes.tick(12)
         assert all(isinstance(read.result, DeadlineExpired) for read in reads)
         assert not leader.replica().reads
+        assert (4, 0) == leader.page_cache.prefetcher.recent_load()

@@ -23,9 +23,13 @@ async def test_a_late_timer_is_observed_as_lag_and_a_long_one_as_a_stall() -> No
     """On a fake clock, a late timer is recorded as lag and a very late one as a stall."""
     clock = ManualClock()
     observed = Observed()
-    stalls: list[int] = []
-    lag = LoopLagMonitor(observed, clock.monotonic_ns, on_stall=stalls.append)
+    stalls: list[tuple[int, int]] = []
+    faults = [5]
+    lag = LoopLagMonitor(
+        observed, clock.monotonic_ns, on_stall=lambda *stall: stalls.append(stall), major_faults=lambda: faults[0]
+    )
     lag.start()
+    faults[0] += 30
     clock.advance_ns(int(INTERVAL_SECONDS * NS_PER_SECOND) + 2 * NS_PER_SECOND)
     await observed.told.wait()
     observed.told.clear()
@@ -34,4 +38,4 @@ async def test_a_late_timer_is_observed_as_lag_and_a_long_one_as_a_stall() -> No
     lag.stop()
     lag.stop()
     assert [2.0, 0.0] == observed.amounts[:2]
-    assert [2 * NS_PER_SECOND] == stalls
+    assert [(2 * NS_PER_SECOND, 30)] == stalls

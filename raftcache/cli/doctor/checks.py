@@ -16,6 +16,10 @@ OK, WARNING, FAILURE = "ok", "warning", "failure"
 
 SYNC_MS_MAX = 10
 """A disk whose fsync takes more milliseconds than this gets a warning. etcd has the same limit."""
+READ_WAIT_PERCENT_MAX = 50
+"""A node gets a warning if work waits for reads of its disk for more of the time."""
+LOOP_FAULTS_PER_SECOND_MAX = 100
+"""More page faults of the event loop get a warning. With reads of 1 ms, they take a tenth of its time."""
 CLOCK_OFFSET_MS_MAX = 500
 """A clock that is off by more milliseconds than this gets a warning; NTP keeps clocks a hundred times closer. Safety
 does not depend on it, but expiry times and the order of events do.
@@ -68,7 +72,12 @@ def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[Chec
         result for check in (_check_uniform_settings, _check_clocks, _check_connections) for result in check(nodes)
     ]
     for node in nodes:
-        for result in (*_check_disk(node.facts), *_check_limits(node.facts), *_check_software(node.facts)):
+        for result in (
+            *_check_disk(node.facts),
+            *_check_page_cache(node.facts),
+            *_check_limits(node.facts),
+            *_check_software(node.facts),
+        ):
             result.nodes = [node.name]
             results.append(result)
     complained = {result.check for result in results}
@@ -141,6 +150,24 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
         yield CheckResult(
             "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD; see `raftcache help slow-disk`"
         )
+
+
+def _check_page_cache(facts: NodeFacts) -> Iterator[CheckResult]:
+    """Checks whether a node often waits for reads of its disk, and says why."""
+    if facts.loop_faults_per_second > LOOP_FAULTS_PER_SECOND_MAX:
+        symptom = f"the whole node stops for the disk {facts.loop_faults_per_second:,} times a second"
+    elif facts.read_wait_percent > READ_WAIT_PERCENT_MAX:
+        symptom = f"work waits for reads of the disk {facts.read_wait_percent} % of the time"
+    else:
+        return
+    data, cache = facts.data_bytes // MIB, facts.memory_free_bytes // MIB
+    if data > cache:
+        cause = f"{data:,} MiB of data do not fit into {cache:,} MiB of page cache"
+        advice = "if that is too slow, add memory or nodes, or get a faster disk"
+    else:
+        cause = f"its {data:,} MiB of data would fit into memory, but are not cached"
+        advice = "if it lasts, look for other programs that take the page cache"
+    yield CheckResult("disk", WARNING, f"{symptom}: {cause}", f"{advice}; see `raftcache help slow-disk`")
 
 
 def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:

@@ -29,6 +29,8 @@ PROBES_MAX: Final = 50_000
 """The most lookups that are probed after the last miss."""
 READS_PER_SECOND_MAX: Final = 2
 """How often the same page is loaded within a second. If it is missing yet again, memory is too short to keep it."""
+AVERAGED_SECONDS: Final = 30
+"""The time over which `recent_load` averages."""
 SLOW_READ_NS: Final[int] = 500 * NS_PER_MS
 """How long a read may take before parked work is woken without it."""
 
@@ -79,6 +81,8 @@ class Prefetcher:
         self._recent: dict[tuple[str, int], int] = {}
         """How often each `(path, offset)` was read since `_recent_since_ns`."""
         self._recent_since_ns = 0
+        self._totals = deque([(clock.monotonic_ns(), 0, self._faults)], AVERAGED_SECONDS)
+        """The time, `busy_ns` and the major faults at each of the last seconds."""
         self._waiting: deque[tuple[int, _Callback]] = deque()
         """The callbacks of parked work, each with the value that `reads` must reach first."""
         self._awaited_since_ns = -1
@@ -121,11 +125,19 @@ class Prefetcher:
         """Returns for how long the oldest reads in flight have been awaited, or 0 if there are none."""
         return self._clock.monotonic_ns() - self._awaited_since_ns if self._awaited_since_ns >= 0 else 0
 
+    def recent_load(self) -> tuple[int, int]:
+        """Returns the percentage of the recent time in which reads were in flight, and the major faults a second."""
+        since_ns, busy_ns, faults = self._totals[0]
+        passed_ns = max(self._clock.monotonic_ns() - since_ns, (AVERAGED_SECONDS - 1) * NS_PER_SECOND)
+        busy_percent = min(100, 100 * (self.busy_ns + self.pending_ns() - busy_ns) // passed_ns)
+        return busy_percent, (self.major_faults() - faults) * NS_PER_SECOND // passed_ns
+
     def tick(self) -> None:
         """Wakes all parked work if the disk hangs. Work that still has time then requests its pages again."""
         now_ns = self._clock.monotonic_ns()
         if now_ns - self._recent_since_ns >= NS_PER_SECOND:
             self._recent, self._recent_since_ns = {}, now_ns
+            self._totals.append((now_ns, self.busy_ns, self.major_faults()))
         if self.pending_ns() >= SLOW_READ_NS:
             self._queued.clear()
             self._unfinished = set(self._in_flight)

@@ -43,6 +43,8 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
         ({"disk_free_bytes": 5 << 30}, "disk", WARNING),
         ({"disk_free_bytes": 1 << 20}, "disk", FAILURE),
         ({"file_system": "tmpfs"}, "disk", WARNING),
+        ({"read_wait_percent": 90, "data_bytes": 1 << 40}, "disk", WARNING),
+        ({"loop_faults_per_second": 500}, "disk", WARNING),
         ({"sync_ms": 30}, "disk", WARNING),
         ({"sync_ms": 3000}, "disk", FAILURE),
         ({"files_max": 1024}, "limits", WARNING),
