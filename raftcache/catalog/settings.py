@@ -215,7 +215,7 @@ class ClusterSettings:
             0,
             TIB,
             description="The limit on the rate at which replica moves and splits copy data. With 0, only each "
-            "node's own limit applies.",
+            "node's own limit applies. A copy exceeds it rather than slow the writes of clients.",
         ),
     )
 

@@ -86,6 +86,7 @@ from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
+from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
@@ -164,7 +165,8 @@ class Engine:
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.flusher = Flusher(env, self.registry, self.lifecycle)
-        self.backups = BackupCopies(env, self.registry, self.flusher)
+        self.write_pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
+        self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
         self.evictions = Evictor(
             env,
             self.registry,
@@ -175,7 +177,7 @@ class Engine:
             self.client_caches,
         )
         self.snapshots = SnapshotTransfers(
-            env, self.registry, self.ready_queue, self.lifecycle, on_messages=self.on_messages
+            env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
         )
         self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
         self.checkpointer = Checkpointer(
@@ -257,6 +259,7 @@ class Engine:
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_make)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
+        serve(rpcs.LIMIT_WRITES, self.write_pacer.on_limit)
         serve_deferred(rpcs.ADOPT_NAMESPACES, self.namespace_sync.on_request)
         serve(rpcs.SHARD_CLOSED, self.splitter.on_closed_notice)
         serve_deferred(SPLIT_POINTS, self.split_points.on_points_request)
@@ -638,7 +641,7 @@ class Engine:
         self.lifecycle.start_timers()
         every(1, self.checkpointer.tick)
         every(1, self.compactor.tick)
-        every(HOUSEKEEPING_TICKS, self.snapshots.drop_unused)
+        every(HOUSEKEEPING_TICKS, self.snapshots.forget_failures)
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()
@@ -652,6 +655,7 @@ class Engine:
         every(1, self.namespace_gc.tick)
         every(1, self.page_gc.tick)
         every(1, self.backups.tick)
+        every(1, self.write_pacer.tick)
         every(1, self.replicated_metadata.tick)
         every(1, lambda: self.metadata_cache.maybe_confirm(self.replicated_metadata))
 

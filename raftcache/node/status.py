@@ -179,7 +179,7 @@ def node_status(
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes
-    notices = dict.fromkeys(engine.backups.notices(), "node_notice")
+    notices = dict.fromkeys(engine.backups.notices() + engine.write_pacer.notices(), "node_notice")
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")

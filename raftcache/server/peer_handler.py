@@ -83,7 +83,7 @@ class NodePeerHandler:
         self.node.env.rpc.on_request(from_node, rpc_number, payload, respond)
 
     def on_snapshot(
-        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
+        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int
     ) -> IncomingSnapshot:
         """Accepts a snapshot from a peer, and returns the object that takes its bytes.
 
@@ -92,7 +92,7 @@ class NodePeerHandler:
         engine = self._engine
         if engine is None:
             raise NotInCluster("this node does not belong to a cluster yet")
-        return engine.snapshots.receive(from_node, shard, message, size=size, digest=digest)
+        return engine.snapshots.receive(from_node, shard, message, size=size)
 
     def on_connected(self, node: NodeId, address: Address) -> None:
         """Notes since when the peer `node` has been connected, and saves the address that it advertises."""

@@ -22,7 +22,7 @@ from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.prefetch import Prefetcher
-from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.store import StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 

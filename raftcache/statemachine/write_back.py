@@ -63,6 +63,11 @@ class WriteBack:
         return self._records.bytes
 
     @property
+    def unstored_records(self) -> int:
+        """The number of records and tombstones that wait in the memtable."""
+        return len(self._records.active) + len(self._records.frozen)
+
+    @property
     def unstored_removals(self) -> int:
         """The number of tombstones in the active memtable. Scans have to skip each of them."""
         return self._records.removed

@@ -182,7 +182,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     # Checkpoints and snapshots.
     "checkpoint_taken": (EventLevel.DEBUG, "A new checkpoint is durable; older log can be deleted."),
     "checkpoint_failed": (EventLevel.WARNING, "A checkpoint failed; the log is kept."),
-    "backup_copy_taken": (EventLevel.INFO, "A shard was copied for a backup, as of `index`."),
+    "backup_copy_taken": (EventLevel.INFO, "A shard's state was retained for a backup, as of `index`."),
     "backup_copy_failed": (
         EventLevel.WARNING,
         "Copying a shard for a backup failed; the backup tries another replica.",
@@ -192,7 +192,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "snapshot_deferred": (EventLevel.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
     "snapshot_installed": (EventLevel.INFO, "A replica's state was replaced by its leader's snapshot."),
     "snapshot_refused": (EventLevel.WARNING, "An incoming snapshot was damaged or not expected."),
-    "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be copied or read to be sent."),
+    "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be read to its end to be sent."),
     # The network.
     "peer_connected": (EventLevel.INFO, "A connection to another node is up, and its identity is verified."),
     "peer_unreachable": (EventLevel.WARNING, "Another node cannot be reached; the node keeps trying."),

@@ -94,7 +94,7 @@ class PeerSettings:
     snapshot_stall_ms: int = 30_000
     """A snapshot transfer that makes no progress for this long is aborted: the receiver's disk is probably stuck."""
     snapshot_verify_ms: int = 600_000
-    """The time that the receiver of a snapshot may take after the last byte, to verify it, sync it and respond."""
+    """The time that the receiver of a small snapshot may take after the last byte, to verify it and respond."""
     node_names: tuple[str, ...] = ()
     """The patterns of `tls.node_names`. A peer's certificate must match one of them, if there are any."""
 

@@ -9,7 +9,7 @@
 
 Rules of this file:
 - a snapshot arrives whole or not at all. Each frame has a checksum, SNAPSHOT_END has one over all chunks, and the
-  receiver's storage compares the digest with what it wrote;
+  receiver's storage verifies what it wrote;
 - if the connection breaks, the receiver aborts and the sender fails. A transfer is never resumed;
 - the sender reads one chunk ahead in a thread, waits while the socket is full, and keeps below a rate limit;
 - the receiver stops reading while its disk is behind;
@@ -19,10 +19,9 @@ Rules of this file:
 import asyncio
 import struct
 from collections.abc import Callable
-from typing import Annotated, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from crc32c import crc32c
-from msgspec import Meta
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
@@ -52,6 +51,8 @@ from raftcache.transport.local_node import LocalNode, PeerSettings
 
 _CHECKSUM = struct.Struct("<I")
 READ_BYTES = 64 << 10
+VERIFY_BYTES_PER_MS = 1000
+"""The slowest verification that a sender waits for: 1 MB/s, which a busy host with a slow disk still reaches."""
 
 T = TypeVar("T")
 
@@ -68,11 +69,6 @@ class SnapshotSource(Protocol):
     @property
     def size(self) -> int:
         """The snapshot's total size in bytes."""
-
-    @property
-    def digest(self) -> bytes:
-        """The hash of the snapshot's content, of up to 255 bytes, with which the receiver's storage verifies it."""
-        ...
 
     def chunk(self) -> bytes:
         """Returns the next bytes of the snapshot, or empty bytes at its end. It is called in a thread, never
@@ -106,9 +102,7 @@ class SnapshotSink(Protocol):
 class BeginSnapshot(Protocol):
     """The function that the transport calls when a snapshot starts to arrive, to get the sink for its chunks."""
 
-    def __call__(
-        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
-    ) -> SnapshotSink:
+    def __call__(self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> SnapshotSink:
         """Returns the sink for an incoming snapshot.
 
         Raises: `RaftCacheError` to refuse the snapshot. The error's text is passed on to the sender.
@@ -122,13 +116,17 @@ class SnapshotBegin(Packed):
     shard: Unsigned32[ShardId]
     message: InstallSnapshot
     size: U64
-    digest: Annotated[bytes, Meta(max_length=255)]
 
     def __post_init__(self) -> None:
         check_snapshot(self.message)
 
 
 SNAPSHOT_BEGIN = Format("the beginning of a snapshot", SnapshotBegin, ProtocolError)
+
+
+def _verify_ms(settings: PeerSettings, size: int) -> int:
+    """Returns how long the receiver may take to verify a snapshot of `size` bytes."""
+    return settings.snapshot_verify_ms + size // VERIFY_BYTES_PER_MS
 
 
 # --- Receiving ----------------------------------------------------------------------------------------------------
@@ -147,9 +145,7 @@ class IncomingSnapshots:
         """Whether this node may begin to receive one more snapshot."""
         return len(self._streams) < self._count_max
 
-    def begin(
-        self, stream: "SnapshotReceiver", shard: ShardId, message: InstallSnapshot, size: int, digest: bytes
-    ) -> SnapshotSink:
+    def begin(self, stream: "SnapshotReceiver", shard: ShardId, message: InstallSnapshot, size: int) -> SnapshotSink:
         """Registers a new transfer, and returns the sink for its chunks. An older transfer to the same replica is
         aborted.
 
@@ -163,7 +159,7 @@ class IncomingSnapshots:
             older.fail(f"a newer snapshot of shard {shard} for replica {message.to} began")
         if not self.has_capacity:
             raise Overloaded("this node is already receiving its maximum number of snapshots")
-        sink = self._begin(stream.node, shard, message, size=size, digest=digest)
+        sink = self._begin(stream.node, shard, message, size=size)
         self._streams[key] = stream
         return sink
 
@@ -181,6 +177,7 @@ class SnapshotReceiver:
         self._connection = connection
         self._sink: SnapshotSink | None = None
         """The sink for the chunks, from SNAPSHOT_BEGIN until SNAPSHOT_END; otherwise None."""
+        self._size = 0
         self._bytes_left = 0
         """The number of announced bytes that have not arrived yet."""
         self._checksum = 0
@@ -207,13 +204,13 @@ class SnapshotReceiver:
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
         begin = SNAPSHOT_BEGIN.decode(payload)
-        shard, message, size, digest = begin.shard, begin.message, begin.size, begin.digest
+        shard, message, size = begin.shard, begin.message, begin.size
         try:
-            self._sink = self._owner.begin(self, shard, message, size, digest)
+            self._sink = self._owner.begin(self, shard, message, size)
         except RaftCacheError as error:
             self.fail(error.message)
             return
-        self._bytes_left = size
+        self._size = self._bytes_left = size
 
     def _require_sink(self) -> SnapshotSink:
         """Returns the sink that stores the arriving snapshot. Raises: `ProtocolError` if no transfer has begun."""
@@ -282,7 +279,7 @@ class SnapshotReceiver:
         """Returns how long the sender may be silent before the connection is closed. That is longer during
         verification, when the sender has nothing to send.
         """
-        return settings.snapshot_verify_ms if self._verifying else settings.snapshot_stall_ms
+        return _verify_ms(settings, self._size) if self._verifying else settings.snapshot_stall_ms
 
 
 # --- Sending ------------------------------------------------------------------------------------------------------
@@ -408,13 +405,13 @@ async def send_snapshot(
             reply = await frames.next_frame()
             on_handshake()
             frame_bytes_max = _check_handshake_frame(local, node, *reply)
-        begin = SnapshotBegin(shard, message, source.size, source.digest)
+        begin = SnapshotBegin(shard, message, source.size)
         _write(writer, FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(begin))
         async with asyncio.TaskGroup() as group:
             # The receiver may refuse at any time. If either the sending or the waiting fails, both end.
             result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")
             await _send_chunks(local, writer, source, frame_bytes_max, rate_limit)
-            async with asyncio.timeout(settings.snapshot_verify_ms / 1000):
+            async with asyncio.timeout(_verify_ms(settings, source.size) / 1000):
                 await result
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from failures

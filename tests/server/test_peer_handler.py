@@ -146,7 +146,7 @@ def test_node_that_is_not_built_yet_responds_and_takes_no_snapshot() -> None:
     meta = SnapshotMeta(Index(1), Term(1), Configuration())
     message = InstallSnapshot(ReplicaId(1), ReplicaId(2), Term(1), meta)
     with pytest.raises(Unavailable):
-        made.on_snapshot(TWO, ShardId(1), message, size=1, digest=b"")
+        made.on_snapshot(TWO, ShardId(1), message, size=1)
     assert issubclass(Unavailable, RaftCacheError)
 
 

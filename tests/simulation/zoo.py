@@ -13,6 +13,7 @@ Rules of this file:
 
 from __future__ import annotations
 
+import copy
 import inspect
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -139,6 +140,7 @@ from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.state import store
+from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal import format, hard_state, recovery, salvage
@@ -399,14 +401,18 @@ def refusal_not_stored(patch: Patches) -> None:
     patch.set(StateStore, "refuse", refuse)
 
 
-@_bug("a snapshot keeps its checkpoint retained after the copy", "a stalled follower fills the disk", "checkpoints")
+@_bug("a snapshot keeps its checkpoint retained after the transfer", "a stalled follower fills the disk", "checkpoints")
 def snapshot_never_releases(patch: Patches) -> None:
-    def begin_snapshot(self: StateStore, on_done: Callable[[Any], None], *, uses_reserve: bool = False) -> None:
-        assert self._retained is not None, "only an open state is copied"
-        self._retained.retain()
-        original(self, on_done, uses_reserve=uses_reserve)
+    patch.set(CommitStream, "close", lambda self, reason="": setattr(self, "is_open", False))
 
-    original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
+
+@_bug("a stream does not retain its commit", "it mixes states, and is taken for damage", "busy senders")
+def stream_retains_nothing(patch: Patches) -> None:
+    def init(self: CommitStream, retained: Any, checkpoint: Any) -> None:
+        original(self, copy.copy(retained), checkpoint)  # Releasing the copy has no effect.
+        retained.release()
+
+    original = patch.set(CommitStream, "__init__", init)
 
 
 @_bug("a replica without a state does not offer its log", "one flipped bit and one dead node", "stateless voter")

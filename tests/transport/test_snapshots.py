@@ -33,13 +33,13 @@ async def one_and_receiver(net: Rig, receiver: Receiver) -> tuple[Node, Node]:
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, 5 * MIB + 17])
 async def test_snapshot_arrives_whole(size: int) -> None:
-    """A snapshot's bytes arrive complete, with its sender, shard, message, size and digest."""
+    """A snapshot's bytes arrive complete, with its sender, shard, message and size."""
     receiver = Receiver()
     data = bytes(range(256)) * (size // 256 + 1)
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
         assert await transfer(one, Source(data[:size]))
-    assert receiver.offers == [(NodeId(1), SHARD, offer(), size, b"digest")]
+    assert receiver.offers == [(NodeId(1), SHARD, offer(), size)]
     assert bytes(receiver.sinks[0].data) == data[:size]
     assert receiver.sinks[0].aborts == 0
 
@@ -151,7 +151,7 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
         two = await net.node(2, begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100)))
         peer.write(FrameType.SNAPSHOT_CHUNK, bytes(60))
         await receiver.until(lambda: bool(receiver.sinks) and len(receiver.sinks[0].data) == 60)
         peer.cut()
@@ -224,7 +224,7 @@ async def test_sender_that_goes_silent_is_cut_off() -> None:
         two = await net.node(2, replace(FAST, snapshot_stall_ms=50), begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100)))
         assert await peer.read_to_the_end() == []
         assert receiver.sinks[0].aborts == 1
 
@@ -238,18 +238,18 @@ GOOD_END = (0).to_bytes(4, "little")
         [(FrameType.SNAPSHOT_CHUNK, b"x")],
         [(FrameType.SNAPSHOT_END, GOOD_END)],
         [(FrameType.SNAPSHOT_BEGIN, b"x")],
-        [(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b"")))] * 2,
+        [(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9)))] * 2,
         [
-            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b""))),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9))),
             (FrameType.SNAPSHOT_CHUNK, bytes(10)),
         ],
         [
-            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9, digest=b""))),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=9))),
             (FrameType.SNAPSHOT_CHUNK, bytes(8)),
             (FrameType.SNAPSHOT_END, GOOD_END),
         ],
         [
-            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=0, digest=b""))),
+            (FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=0))),
             (FrameType.SNAPSHOT_END, b""),
         ],
         [(FrameType.RAFT, b"")],
@@ -277,7 +277,7 @@ async def test_wrong_total_checksum_is_refused() -> None:
         two = await net.node(2, begin_snapshot=receiver.begin)
         peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
-        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=3, digest=b"")))
+        peer.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=3)))
         peer.write(FrameType.SNAPSHOT_CHUNK, b"abc")
         peer.write(FrameType.SNAPSHOT_END, (1).to_bytes(4, "little"))
         result = await peer.read_kind(FrameType.SNAPSHOT_RESULT)
@@ -323,7 +323,7 @@ async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
         one, two = await one_and_receiver(net, receiver)
         old = await net.dial(two, manual_identity(3), purpose=ConnectionPurpose.SNAPSHOT)
         await old.read_kind(FrameType.HELLO_REPLY)
-        old.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100, digest=b"")))
+        old.write(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), size=100)))
         await receiver.until(lambda: len(receiver.sinks) == 1)
         assert await transfer(one, Source(b"abc"))
         assert [sink.aborts for sink in receiver.sinks] == [1, 0]
@@ -357,11 +357,11 @@ async def test_shutdown_ends_what_is_on_its_way() -> None:
 
 
 @pytest.mark.slow
-@given(shards, install_snapshots, u64, st.binary(max_size=64))
-def test_beginning_survives_the_wire(shard: ShardId, message: InstallSnapshot, size: int, digest: bytes) -> None:
+@given(shards, install_snapshots, u64)
+def test_beginning_survives_the_wire(shard: ShardId, message: InstallSnapshot, size: int) -> None:
     """The first frame of a snapshot round-trips, and is refused if truncated."""
-    encoded = SNAPSHOT_BEGIN.encode(SnapshotBegin(shard, message, size=size, digest=digest))
-    assert SNAPSHOT_BEGIN.decode(encoded) == SnapshotBegin(shard, message, size, digest)
+    encoded = SNAPSHOT_BEGIN.encode(SnapshotBegin(shard, message, size=size))
+    assert SNAPSHOT_BEGIN.decode(encoded) == SnapshotBegin(shard, message, size)
     for end in range(0, len(encoded), 7):
         with pytest.raises(ProtocolError):
             SNAPSHOT_BEGIN.decode(encoded[:end])
@@ -376,7 +376,7 @@ def test_malformed_beginning_is_refused(noise: bytes) -> None:
 
 def test_beginning_with_another_message_is_refused() -> None:
     """Only an InstallSnapshot begins a snapshot."""
-    begin = SnapshotBegin(SHARD, offer(), 0, b"")
+    begin = SnapshotBegin(SHARD, offer(), 0)
     begin.message = TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))
     with pytest.raises(ProtocolError, match="the beginning of a snapshot is malformed"):
         SNAPSHOT_BEGIN.decode(SNAPSHOT_BEGIN.encode(begin))
@@ -384,7 +384,7 @@ def test_beginning_with_another_message_is_refused() -> None:
 
 def test_beginning_with_an_impossible_configuration_is_refused() -> None:
     """A group cannot have only learners."""
-    begin = SnapshotBegin(SHARD, offer(), 0, b"")
+    begin = SnapshotBegin(SHARD, offer(), 0)
     begin.message.meta = replace(begin.message.meta, configuration=Configuration(learners=(ReplicaId(1),)))
     with pytest.raises(ProtocolError, match="no voters"):
         SNAPSHOT_BEGIN.decode(SNAPSHOT_BEGIN.encode(begin))

@@ -229,7 +229,7 @@ async def test_tls_dialer_at_a_plain_port_is_refused(directory: Path) -> None:
 async def test_snapshot_sender_checks_certificates_too(directory: Path, strangers: Path) -> None:
     """A snapshot is not sent to a node whose certificate is not trusted."""
 
-    def begin(from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes) -> SnapshotSink:
+    def begin(from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> SnapshotSink:
         raise AssertionError("nothing may arrive")
 
     async with rig() as net:

@@ -73,7 +73,7 @@ ALL_POINTS: Mapping[str, Point] = {
     **_around("checkpoint-manifest", "raftcache.storage.state.manifest", "", "_replace"),
     "after-checkpoint-rename": Point("raftcache.storage.state.manifest", "", "sync_directory", after=False),
     **_around("checkpoint-release", "raftcache.storage.state.store", "StateStore", "_on_checkpoint_durable"),
-    "before-snapshot-send": Point("raftcache.storage.state.snapshot_file", "SnapshotReader", "chunk", after=False),
+    "before-snapshot-send": Point("raftcache.storage.state.commit_stream", "SnapshotReader", "chunk", after=False),
     "before-snapshot-receive": Point(
         "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "add", after=False
     ),

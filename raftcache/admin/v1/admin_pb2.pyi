@@ -2411,7 +2411,7 @@ class CopyShardRequest(_message.Message):
     OF_FIELD_NUMBER: _builtins.int
     BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     bytes_per_second: _builtins.int
-    """How fast the node copies. It keeps this between 16 and 128 MiB per second; 0 = the highest rate."""
+    """Ignored: the node reads its state as fast as ReadCopy is called."""
     @_builtins.property
     def of(self) -> Global___CopyOf:
         """The copy to make."""
@@ -2497,19 +2497,23 @@ class ReadCopyResponse(_message.Message):
 
     DATA_FIELD_NUMBER: _builtins.int
     CRC32C_FIELD_NUMBER: _builtins.int
+    SLOWS_WRITES_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The next bytes; empty: ask again in a moment."""
     crc32c: _builtins.int
     """The CRC-32C of `data`."""
+    slows_writes: _builtins.bool
+    """Whether the node slows writes until the backup is read, because it lacks disk space for them."""
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
         crc32c: _builtins.int = ...,
+        slows_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "data", b"data"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc32c", b"crc32c", "data", b"data", "slows_writes", b"slows_writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

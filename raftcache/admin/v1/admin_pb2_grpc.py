@@ -394,7 +394,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CopyShard(self, request, context):
-        """Tells a node to copy a shard for a backup. Repeat the call until the copy is ready.
+        """Tells a node to retain a shard's state as a copy for a backup. Repeat the call until the copy is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -93,7 +93,7 @@ class AdminServiceStub:
     ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
     """Returns the namespaces with their settings and statistics."""
     CopyShard: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]
-    """Tells a node to copy a shard for a backup. Repeat the call until the copy is ready."""
+    """Tells a node to retain a shard's state as a copy for a backup. Repeat the call until the copy is ready."""
     ReadCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]
     """Reads the next bytes of a copy that `CopyShard` made."""
     ReleaseCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]
@@ -167,7 +167,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
     """Returns the namespaces with their settings and statistics."""
     CopyShard: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]  # type: ignore[assignment]
-    """Tells a node to copy a shard for a backup. Repeat the call until the copy is ready."""
+    """Tells a node to retain a shard's state as a copy for a backup. Repeat the call until the copy is ready."""
     ReadCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]  # type: ignore[assignment]
     """Reads the next bytes of a copy that `CopyShard` made."""
     ReleaseCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]  # type: ignore[assignment]
@@ -400,7 +400,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.CopyShardRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CopyShardResponse, _abc.Awaitable[_admin_pb2.CopyShardResponse]]:
-        """Tells a node to copy a shard for a backup. Repeat the call until the copy is ready."""
+        """Tells a node to retain a shard's state as a copy for a backup. Repeat the call until the copy is ready."""
 
     @_abc_1.abstractmethod
     def ReadCopy(

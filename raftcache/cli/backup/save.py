@@ -12,7 +12,6 @@ Rules of this file:
   the save is resumed much later.
 """
 
-import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -61,7 +60,7 @@ def save_backup(
 
     `resume` continues an unfinished backup. With `verify`, the backup is read back before it is marked as complete, and
     deleted if it is damaged. `bytes_per_second` limits the rate; 0 means no limit, and None the default for the
-    cluster's number of nodes.
+    cluster's number of nodes. The default is lifted if a node has to slow writes for the backup.
 
     Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
@@ -71,6 +70,7 @@ def save_backup(
         _read_auth_table(admin)
     if any(finding.code == "restoring" for finding in cluster.findings):
         raise CliError("the cluster cannot be saved until its restore is complete", code=ExitCode.PRECONDITION)
+    is_default_rate = bytes_per_second is None
     if bytes_per_second is None:
         bytes_per_second = NODE_BYTES_PER_SECOND * len(cluster.nodes)
     if resume:
@@ -81,8 +81,6 @@ def save_backup(
     if manifest.cluster != cluster.cluster:
         message = f"{archive.url} is a backup of cluster {manifest.cluster}, and this is cluster {cluster.cluster}"
         raise CliError(message, code=ExitCode.PRECONDITION)
-    # A node copies at twice its share of the rate, to stay ahead of the reading.
-    copy_rate = 2 * math.ceil(bytes_per_second / len(cluster.nodes))
     failed: set[tuple[int, int]] = set()
     split: set[int] = set()
     renames = 0
@@ -94,11 +92,8 @@ def save_backup(
         records = sum(shard.keys for shards in plan.values() for shard in shards)
         progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
         saving = _SaveAttempt(archive, manifest, target, progress, failed, split)
-        tasks = [
-            partial(saving.save_from_node, node, plan[node.node], copy_rate)
-            for node in cluster.nodes
-            if node.node in plan
-        ]
+        saving.may_lift_limit = is_default_rate
+        tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
         progress.run(tasks, threads=len(tasks))
         if failed or split:
             cluster = _cluster_after_splits(target, manifest.cluster, split)
@@ -179,17 +174,20 @@ def _choose_sources(
 ) -> dict[int, list[admin_pb2.Shard]]:
     """Chooses a source replica for each shard that is not saved yet, and returns the shards grouped by node id.
 
-    It prefers the node from which the shard is partly saved, then followers, then the node with the fewest shards.
+    It prefers the node from which the shard is partly saved, then nodes with disk space, then followers, then the
+    node with the fewest shards. Partly saved and small shards come first: none reuses disk space until it is read.
+
     `failed` holds the (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
     """
     plan: dict[int, list[admin_pb2.Shard]] = {node.node: [] for node in cluster.nodes if node.alive}
     saved_slots = manifest.saved_slots()
-    for shard in cluster.shards:
+    full = {finding.node for finding in cluster.findings if finding.code == "disk_full"}
+    for shard in sorted(cluster.shards, key=lambda each: (each.shard not in manifest.shards, each.state_bytes)):
         if all(saved_slots.issuperset(range(each.lo, each.hi)) for each in shard.ranges):
             continue
         saved = manifest.shards.get(shard.shard)
         ranked = [
-            (saved is None or saved.source.node != node, node == shard.leader_node, len(plan[node]), node)
+            (saved is None or saved.source.node != node, node in full, node == shard.leader_node, len(plan[node]), node)
             for node in [replica.node for replica in shard.replicas]
             if node in plan and (shard.shard, node) not in failed
         ]
@@ -214,6 +212,8 @@ class _SaveAttempt:
         failed: set[tuple[int, int]],
         split: set[int],
     ) -> None:
+        self.may_lift_limit = False
+        """Whether the rate limit ends as soon as a node slows writes for the backup."""
         self._archive = archive
         self._manifest = manifest
         self._target = target
@@ -221,10 +221,9 @@ class _SaveAttempt:
         self._failed = failed
         self._split = split
 
-    def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard], copy_rate: int) -> None:
+    def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
         """Saves `shards` from the replicas on `node`, and stops at the first that fails. If the node's address is
-        unreachable from here, or the credentials cannot be used there, another node relays the calls. The node
-        copies the shards at `copy_rate` bytes per second, or as fast as it may if that is 0.
+        unreachable from here, or the credentials cannot be used there, another node relays the calls.
         """
         endpoints = tuple(
             dict.fromkeys((*self._target.usable_addresses([node.client_address]), *self._target.endpoints))
@@ -234,10 +233,10 @@ class _SaveAttempt:
             try:
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
-                        _request_backup_copy(admin, of, copy_rate)
+                        _request_backup_copy(admin, of)
                 for of in wanted:
                     with self._skipping_split_shard(admin, of):
-                        self._save_shard(admin, of, copy_rate)
+                        self._save_shard(admin, of)
             except (CliError, RaftCacheError) as error:
                 note(f"shard {of.shard} from node {node.name}: {error.message}")
                 self._failed.add((of.shard, of.node))
@@ -256,11 +255,11 @@ class _SaveAttempt:
             self._split.add(of.shard)
             _release_backup_copy(admin, of)
 
-    def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf, copy_rate: int) -> None:
+    def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
         """Streams a shard's backup copy into the archive. It resumes a partly saved shard if the node still has the
         same backup copy.
         """
-        while not (made := _request_backup_copy(admin, of, copy_rate)).copy:
+        while not (made := _request_backup_copy(admin, of)).copy:
             self._progress.pause(BACKUP_COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
         begun = self._manifest.shards.get(of.shard)
@@ -286,18 +285,17 @@ class _SaveAttempt:
             data = response.data
             if crc32c(data) != response.crc32c:
                 raise Corruption(f"the bytes at {request.offset} were damaged in transit")
+            if response.slows_writes and self.may_lift_limit:
+                self._progress.lift_limit()
             if not data:
                 self._progress.pause(DATA_POLL_SECONDS)
             request.offset += len(data)
             yield data
 
 
-def _request_backup_copy(
-    admin: AdminClient, of: admin_pb2.CopyOf, bytes_per_second: int
-) -> admin_pb2.CopyShardResponse:
+def _request_backup_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:
     """Asks a node for a backup copy of a shard. The call may be repeated, and returns the copy's id once it is ready."""
-    request = admin_pb2.CopyShardRequest(of=of, bytes_per_second=bytes_per_second)
-    return admin.call_with_retries(request)
+    return admin.call_with_retries(admin_pb2.CopyShardRequest(of=of))
 
 
 def _release_backup_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:

@@ -41,6 +41,11 @@ class TransferProgress:
         with self._lock:
             self._bar.length = (self._bar.length or 0) + records
 
+    def lift_limit(self) -> None:
+        """Lets the rest of the transfer run at any rate."""
+        with self._lock:
+            self._bytes_per_second = 0
+
     def advance(self, *, records: int, size: int = 0) -> None:
         """Counts `records` and `size` bytes as transferred, and sleeps as long as the rate limit requires. Raises:
         `CancelledError` once the transfer is stopped.

@@ -85,11 +85,9 @@ class BackupAdmin:
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
-    async def make_backup_copy(
-        self, backup: int, shard: ShardId, node: NodeId, *, bytes_per_second: int = 0
-    ) -> tuple[int, int]:
+    async def make_backup_copy(self, backup: int, shard: ShardId, node: NodeId) -> tuple[int, int]:
         """Asks `node` to copy its replica of the shard for a backup, with all writes that were acknowledged before the
-        first such call. `bytes_per_second` slows the copying down; 0 means as fast as for a snapshot.
+        first such call.
 
         Returns the copy's id and its age in milliseconds. The id is 0 until the copy is ready, and the caller asks
         again.
@@ -107,14 +105,12 @@ class BackupAdmin:
             index_min = (await self._read_barrier(shard)).index
         except WrongShard as error:
             raise ShardWasSplit(f"shard {shard} was split, and its keys are in the two new shards") from error
-        status = await self._peers.call(
-            node, MAKE_BACKUP_COPY, MakeBackupCopyRequest(backup, shard, index_min, bytes_per_second)
-        )
+        status = await self._peers.call(node, MAKE_BACKUP_COPY, MakeBackupCopyRequest(backup, shard, index_min))
         return status.copy, status.age_ms
 
-    async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes:
-        """Returns the next bytes of a shard's backup copy on `node`, from `offset` on. Empty bytes mean that the caller
-        should ask again in a moment.
+    async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> tuple[bytes, bool]:
+        """Returns the next bytes of a shard's backup copy on `node`, from `offset` on, and whether writes are slowed
+        for the backup. Empty bytes mean that the caller should ask again in a moment.
 
         Raises: `PreconditionFailed` if the copy is gone or damaged.
         """
@@ -160,7 +156,7 @@ class BackupAdmin:
 
     def _check_backup_request(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Raises `InvalidRequest` for a wrong backup, shard or node, and `Unavailable` outside a cluster. A shard that
-        was split counts as known, because its backup copy outlives it.
+        was split counts as known, because its backup copy lasts until its replica is removed.
         """
         _check_backup(backup)
         if not CATALOG_SHARD < shard < self._node.require_engine().metadata.next_shard:

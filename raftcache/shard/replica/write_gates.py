@@ -8,6 +8,7 @@ longer in force, so the usual case, an empty list, costs one test. The gates are
     `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
     `EvictionGate`    only evictions pass while eviction has fallen behind
     `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
+    `PaceGate`        writes wait while they outrun a snapshot or a backup on a disk with little room
     `Latches`         writes to a slot wait while an optimistic transaction commits there (`latches`)
 
 The gate of the client cache is a `KeyGate`. It is asked last, and takes single writes out of the queue, so that the
@@ -19,14 +20,18 @@ Rules for a `WriteGate`:
 - a gate wakes nobody. The queue is tried again when the replica is stepped, and at each tick.
 """
 
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
+from raftcache.shard.timers import Timers
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.operations import Evict, SplitOperation
+
+PACE_TICKS: Final = 5
+"""For how long a `PaceGate` keeps a limit that is not renewed, as when the node that has set it is down."""
 
 
 class WriteGate:
@@ -111,3 +116,28 @@ class SplitGate(WriteGate):
     def blocks(self, request: Request) -> bool:
         waits = self.blocks_all or 0 < self.changed_bytes_max <= self._tracker.changed_bytes
         return waits and not isinstance(request.operation, SplitOperation)
+
+
+class PaceGate(WriteGate):
+    """Lets only so many bytes of writes pass until `WritePacer` allows more. The commands of a split always pass."""
+
+    def __init__(self, raft: Raft, timers: Timers) -> None:
+        self._raft = raft
+        self._timers = timers
+        self._bytes_left = 0
+        self._end_tick = 0
+        self._passed: Request | None = None
+        """The last write that was counted. A gate is asked about the same write more than once."""
+
+    def allow(self, size: int) -> None:
+        """Replaces the limit by `size` bytes of requests. The last write that passes may exceed it."""
+        self._bytes_left, self._end_tick = size, self._timers.now + PACE_TICKS
+
+    def is_in_force(self) -> bool:
+        return self._timers.now < self._end_tick and self._raft.role is RaftRole.LEADER
+
+    def blocks(self, request: Request) -> bool:
+        if request is not self._passed and self._bytes_left > 0:
+            self._bytes_left -= request.cost_bytes
+            self._passed = request
+        return request is not self._passed and not isinstance(request.operation, SplitOperation)

@@ -452,8 +452,6 @@ class MakeBackupCopyRequest(Struct):
     backup: int
     shard: ShardId
     index_min: int
-    bytes_per_second: int = 0
-    """How fast the backup wants the state to be copied; 0 means as fast as for a snapshot."""
 
 
 class BackupCopyStatus(Struct):
@@ -478,8 +476,8 @@ class ReadBackupCopyRequest(Struct):
     offset: U64
 
 
-READ_BACKUP_COPY: Final = Rpc(45, ReadBackupCopyRequest, bytes, timeout_ms=10_000)
-"""Returns the next bytes of a backup's copy of a shard."""
+READ_BACKUP_COPY: Final = Rpc(45, ReadBackupCopyRequest, tuple[bytes, bool], timeout_ms=10_000)
+"""Returns the next bytes of a backup's copy of a shard, and whether writes are slowed for that backup."""
 
 
 class ReleaseBackupCopyRequest(Struct):
@@ -491,6 +489,9 @@ class ReleaseBackupCopyRequest(Struct):
 
 RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseBackupCopyRequest, None, timeout_ms=1500)
 """Frees a backup's copy of a shard."""
+
+LIMIT_WRITES: Final = Rpc(47, tuple[NodeId, dict[ShardId, int]], None, timeout_ms=500, request_bytes_max=None)
+"""Names the caller, and the bytes of writes that it allows each shard's leader until its next call (`WritePacer`)."""
 
 # --- Splits -----------------------------------------------------------------------------------------------------------
 

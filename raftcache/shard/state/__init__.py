@@ -1,6 +1,6 @@
 """Moves the state of a node's replicas to disk and to other nodes.
 
-    apply ──► memtable ──flush──► LMDB ──retain, sync──► checkpoint ──copy, send──► snapshot on another replica
+    apply ──► memtable ──flush──► LMDB ──retain, sync──► checkpoint ──stream──► snapshot on another replica
 
 LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from
 there.
@@ -8,8 +8,9 @@ there.
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
 - `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
-- `snapshots`: sends copies of checkpoints to followers that need them, and installs received ones.
+- `snapshots`: streams checkpoints to followers that need them, and installs received ones.
 - `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.
 - `headroom`: says how much disk space should stay free for splits and compactions.
-- `backups`: makes and holds the copies of states that a backup reads.
+- `backups`: retains the states that a backup reads.
+- `write_pacer`: slows writes that would fill the disk before a snapshot or a backup is sent.
 """

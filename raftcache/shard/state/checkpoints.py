@@ -34,14 +34,11 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
+from raftcache.shard.state.write_pacer import CATCH_UP_LOG_FACTOR
 from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.wal.wal import ReplicaWrite
 
-CATCH_UP_LOG_FACTOR = 8
-"""While followers still need its entries, the log may grow to this multiple of `log_bytes_max`, or 8 GiB by default.
-That covers writes of 6.5 MB/s during the 20 minutes that a snapshot of 10 GiB may take.
-"""
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
 VISIT_ALL_EVERY_TICKS = 10

@@ -7,6 +7,7 @@ Rules of this file:
 - a node compacts one replica at a time;
 - the copy may use most of `storage.disk_free_bytes_min`, because a full disk needs the compaction most;
 - clients do not notice: a leader transfers its leadership first, and the switch waits until no request is pending;
+- the copy and the switch wait for the snapshots and backups that are read from the database;
 - the log after the snapshot is kept meanwhile. If it has to go, the snapshot is dropped.
 """
 
@@ -78,7 +79,7 @@ class StateCompactor:
                 self._begin(self._registry.replicas.get(waiting.pop()))
         elif not self._registry.has_state(replica) or replica.log.start_index > self._index:
             self._end()
-        elif snapshot is None:
+        elif snapshot is None or replica.state.state_copies.streams:
             return
         elif replica.is_leader and len(replica.raft.configuration.voters) > 1:
             if due and replica.raft.lead_transferee == NO_REPLICA:
@@ -92,9 +93,12 @@ class StateCompactor:
         checkpoint = replica.log.snapshot() if replica is not None else None
         if replica is None or checkpoint is None or not self._registry.has_state(replica):
             return
+        if replica.state.state_copies.streams:
+            self._due.add(replica.replica_id)
+            return
         self._replica, self._index = replica, checkpoint.index
         try:
-            replica.state.begin_snapshot(partial(self._on_copied, replica), uses_reserve=True)
+            replica.state.begin_compact_copy(partial(self._on_copied, replica))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
 

@@ -1,18 +1,16 @@
-"""Sends copies of checkpoints to other replicas as Raft snapshots, receives them, and installs them as the state.
+"""Sends checkpoints to other replicas as Raft snapshots, receives them, and installs them as the state.
 
-    InstallSnapshot from the Raft core ──copy and verify the checkpoint──► temporary file ──► a connection of its own
+    InstallSnapshot from the Raft core ──read and verify the checkpoint──► a connection of its own
     a connection from a leader ──receive──► `IncomingSnapshot` ──verified──► the Raft core ──install──► live state
 
 Rules of this file:
 - a node sends at most `snapshots_out_max` snapshots at once, and one per follower. Raft retries one that was refused;
-- a follower never reads from the database itself, which could not reuse its pages for as long as the transfer takes;
-- a copy is kept for a while after a failed transfer, because Raft retries at once and a busy receiver refuses often;
+- sending takes no disk space, except for the writes meanwhile, which `WritePacer` bounds;
 - a received snapshot is verified before the Raft core sees it, so that damage never spreads;
 - a replica that is killed at any step reopens as it was before that step or after it.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
@@ -25,32 +23,21 @@ from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.snapshot_space import SnapshotSpace
+from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.statemachine.machine import StateMachine
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from raftcache.storage.state.manifest import SyncFailed
-from raftcache.storage.state.snapshot_file import SnapshotFile, SnapshotReader
+from raftcache.storage.state.snapshot_file import SnapshotFile
 
 BYTES_PER_SECOND_MIN = 64 << 10
-"""The lowest rate limit of a snapshot: one chunk every 8 s. A receiver gives up after 30 s of silence."""
-KEEP_TICKS = 300
-"""For how many ticks (30 s) a snapshot is kept after its transfer has failed, so that a retry needs no new copy."""
+"""The lowest rate limit of a snapshot: one chunk every 4 s. A receiver gives up after 30 s of silence."""
+FAILURE_TICKS = 300
+"""For how many ticks (30 s) a failure is reported."""
 RETRY_TICKS = 50
-"""The ticks (5 s) before a replica whose checkpoint could not be copied, as on a full disk, tries again."""
-
-
-@dataclass(slots=True, eq=False)
-class _OutgoingSnapshot:
-    """One replica's snapshot that is being made, is being sent, or is kept for a retry."""
-
-    replica: Replica
-    index: Index
-    """The index of the last log entry that the snapshot includes."""
-    file: SnapshotFile | None = None
-    """The snapshot's finished file, or None while the checkpoint is still being copied."""
-    receivers: dict[ReplicaId, InstallSnapshot] = field(default_factory=dict)
-    """The followers that wait for the snapshot or are receiving it, each with the Raft message that asked for it."""
-    used_tick: int = 0
-    """The tick at which the last transfer of the snapshot to a follower ended."""
+"""The ticks (5 s) before a follower is offered another snapshot, after one that was costly or could not be read."""
+COSTLY_BYTES = 1 << 20
+"""The size from which even a refused snapshot is costly, because a child process starts to read it."""
 
 
 class SnapshotTransfers:
@@ -62,6 +49,7 @@ class SnapshotTransfers:
         registry: ReplicaRegistry,
         ready_queue: ReadyQueue,
         lifecycle: ReplicaLifecycle,
+        pacer: WritePacer,
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
@@ -72,10 +60,11 @@ class SnapshotTransfers:
         self._ready_queue = ready_queue
         self._on_messages = on_messages
         self._lifecycle = lifecycle
-        self._outgoing: dict[ReplicaId, _OutgoingSnapshot] = {}
-        """The snapshot that each replica here has made, or is making, for its followers."""
+        self._pacer = pacer
+        self._outgoing: dict[ReplicaId, tuple[ReplicaId, SnapshotReader]] = {}
+        """The sending replica and the snapshot of each follower that is receiving one."""
         self._not_before: dict[ReplicaId, int] = {}
-        """The tick before which a replica whose checkpoint could not be copied does not try again."""
+        """The tick before which a follower is not offered another snapshot."""
         self._failures: dict[ShardId, tuple[str, type[RaftCacheError], int]] = {}
         """The `(message, error type, tick of the last failure)` of each shard whose last snapshot has failed here."""
         self._closed = False
@@ -86,9 +75,8 @@ class SnapshotTransfers:
         """The snapshot that each replica is receiving."""
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
-        """Returns the log index of the snapshot that the replica is sending or has ready, as a list of at most one."""
-        outgoing = self._outgoing.get(replica.replica_id)
-        return [] if outgoing is None else [outgoing.index]
+        """Returns the log indexes of the snapshots that the replica is sending."""
+        return [reader.meta.index for sender, reader in self._outgoing.values() if sender == replica.replica_id]
 
     def failures(self) -> dict[ShardId, str]:
         """Returns a message for each shard whose snapshot this node has lately been unable to make or to receive."""
@@ -105,17 +93,14 @@ class SnapshotTransfers:
             message = known[0]
         self._failures[shard] = message, type(error), self._env.timers.now
 
-    def drop_unused(self) -> None:
-        """Deletes the snapshots that were unused for `KEEP_TICKS`, and forgets failures that are at least as old."""
-        oldest_tick = self._env.timers.now - KEEP_TICKS
+    def forget_failures(self) -> None:
+        """Forgets the failures that are `FAILURE_TICKS` old."""
+        oldest_tick = self._env.timers.now - FAILURE_TICKS
         self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
-        for outgoing in list(self._outgoing.values()):
-            if not outgoing.receivers and outgoing.used_tick <= oldest_tick:
-                self._drop(outgoing)
 
     def close(self) -> None:
-        """Prevents further transfers. Leftover snapshots are deleted when the node starts again."""
+        """Ignores the end of the transfers that are still running."""
         self._closed = True
 
     def install(self, replica: Replica, ready: Ready) -> None:
@@ -141,126 +126,69 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Sends a snapshot to the follower that `message` names, after making one if there is none, and reports success
-        or failure to the Raft core.
+        """Streams the checkpoint to the follower that `message` names, and reports the outcome to the Raft core.
 
         Raises: `StateLost`.
         """
-        key, checkpoint = replica.replica_id, replica.log.snapshot()
-        outgoing = self._outgoing.get(key)
-        if outgoing is not None and message.to in outgoing.receivers:
-            # Already on its way, perhaps for an earlier term. `_report` tells the present core how that ends.
-            outgoing.receivers[message.to] = message
+        to, node = message.to, self._registry.node_of(message.to)
+        if to in self._outgoing:
+            return  # It is on its way, perhaps for an earlier term. `_on_sent` tells the present core how that ends.
+        busy = len(self._outgoing) >= self._env.settings.raft.snapshots_out_max
+        waits = self._env.timers.now < self._not_before.get(to, 0)
+        if replica.log.snapshot() is None or busy or waits or node is None:
+            replica.raft.report_snapshot(to, False)
             return
-        if outgoing is not None and not outgoing.receivers and not self._is_usable(outgoing):
-            self._drop(outgoing)
-            outgoing = None
-        busy = sum(len(each.receivers) for each in self._outgoing.values()) >= self._env.settings.raft.snapshots_out_max
-        waits = self._env.timers.now < self._not_before.get(key, 0)
-        if checkpoint is None or busy or waits or self._registry.node_of(message.to) is None:
-            replica.raft.report_snapshot(message.to, False)
-            return
-        if outgoing is None:
-            outgoing = _OutgoingSnapshot(replica, checkpoint.index)
-            replica.state.begin_snapshot(partial(self._on_copied, outgoing))
-            self._outgoing[key] = outgoing
-        outgoing.receivers[message.to] = message
-        if outgoing.file is not None:
-            self._transfer(outgoing, outgoing.file, message)
-
-    def _is_usable(self, outgoing: _OutgoingSnapshot) -> bool:
-        """Returns whether a kept snapshot can still be sent: it is intact, its replica was not replaced or removed, and
-        the log has the entries that follow it.
-        """
-        replica = outgoing.replica
-        current = self._registry.replicas.get(replica.replica_id) is replica
-        intact = outgoing.file is not None and not outgoing.file.damage
-        return current and intact and outgoing.index >= replica.log.start_index
-
-    def _on_copied(self, outgoing: _OutgoingSnapshot, result: SnapshotFile | RaftCacheError) -> None:
-        """Sends a finished snapshot to the followers that wait for it, or tells Raft that making it has failed. If the
-        cause is damaged data, the local replica is rebuilt. That rebuild verifies its checkpoint.
-        """
-        if self._closed:
-            return
-        replica = outgoing.replica
-        if isinstance(result, SnapshotFile):
-            outgoing.file = result
-            self._failures.pop(replica.shard, None)
-            for message in list(outgoing.receivers.values()):
-                self._transfer(outgoing, result, message)
-            return
-        self._drop(outgoing)
-        self._not_before[replica.replica_id] = self._env.timers.now + RETRY_TICKS
-        self._note_failure(replica.shard, "make", result)
-        self._observer.event("snapshot_unreadable", shard=replica.shard, error=result.message)
-        current = self._registry.replicas.get(replica.replica_id) is replica
-        if isinstance(result, SyncFailed) or (current and isinstance(result, Corruption)):
-            self._lifecycle.on_error(replica, result)
-        for to in list(outgoing.receivers):
-            self._report(outgoing, to, ok=False)
-
-    def _transfer(self, outgoing: _OutgoingSnapshot, file: SnapshotFile, message: InstallSnapshot) -> None:
-        """Starts to stream `file` to the follower that `message` names."""
-        shard, node = outgoing.replica.shard, self._registry.node_of(message.to)
-        try:
-            if node is None:
-                raise RaftCacheError(f"replica {message.to} has left the cluster")
-            reader = file.reader()
-        except RaftCacheError as error:
-            file.damage = error.message
-            self._observer.event("snapshot_unreadable", shard=shard, error=error.message)
-            self._report(outgoing, message.to, ok=False)
-            return
+        reader = replica.state.open_snapshot()
+        self._outgoing[to] = replica.replica_id, reader
+        self._pacer.add_snapshot(replica, reader)
         self._env.network.send_snapshot(
             node,
-            shard,
-            InstallSnapshot(message.to, message.from_, message.term, file.meta),
+            replica.shard,
+            InstallSnapshot(to, message.from_, message.term, reader.meta),
             reader,
-            partial(self._on_sent, outgoing, message.to, reader),
-            partial(self._rate_limit, shard, node),
+            partial(self._on_sent, replica, to),
+            partial(self._rate_limit, replica.shard, node, reader),
         )
 
-    def _rate_limit(self, shard: ShardId, node: NodeId) -> int:
+    def _rate_limit(self, shard: ShardId, node: NodeId, reader: SnapshotReader) -> int:
         """Returns the bytes per second allowed for a snapshot of `shard` to `node`, or 0 for no limit. All new replicas
-        in the cluster share `jobs.bytes-per-second` equally. An existing member that has fallen behind is not limited.
+        in the cluster share `jobs.bytes-per-second` equally. An existing member that has fallen behind is not limited,
+        and neither is a snapshot that writes wait for.
         """
         metadata = self._registry.metadata
         limit, listed = metadata.settings.jobs_bytes_per_second, metadata.shards.get(shard)
-        if not limit or listed is None or node not in listed.receiving_nodes():
+        if not limit or listed is None or node not in listed.receiving_nodes() or self._pacer.is_short(reader):
             return 0
         return max(BYTES_PER_SECOND_MIN, limit // sum(len(each.receiving_nodes()) for each in metadata.shards.values()))
 
-    def _on_sent(self, outgoing: _OutgoingSnapshot, to: ReplicaId, reader: SnapshotReader, ok: bool) -> None:
-        """Reports the end of a transfer. A snapshot that has arrived is deleted, unless another follower needs it."""
+    def _on_sent(self, replica: Replica, to: ReplicaId, ok: bool) -> None:
+        """Tells the Raft core whether a snapshot has arrived. If it was damaged here, the local replica is rebuilt."""
+        _, reader = self._outgoing.pop(to)
+        error = reader.error
         reader.close()
+        self._pacer.remove(reader)
+        if self._closed:
+            return
         self.sent += ok
-        self._observer.event("snapshot_sent", shard=outgoing.replica.shard, to=to, index=outgoing.index, ok=ok)
-        self._report(outgoing, to, ok=ok)
-        if ok and not outgoing.receivers:
-            self._drop(outgoing)
-
-    def _report(self, outgoing: _OutgoingSnapshot, to: ReplicaId, *, ok: bool) -> None:
-        """Ends the transfer of a snapshot to the follower `to`, and tells the Raft core whether it arrived (`ok`)."""
-        del outgoing.receivers[to]
-        outgoing.used_tick = self._env.timers.now
+        self._observer.event("snapshot_sent", shard=replica.shard, to=to, index=reader.meta.index, ok=ok)
+        if ok:
+            self._failures.pop(replica.shard, None)
+        elif error is not None or (reader.read_bytes and reader.size > COSTLY_BYTES):
+            self._not_before[to] = self._env.timers.now + RETRY_TICKS
+        if error is not None and self._registry.has_state(replica):
+            self._note_failure(replica.shard, "make", error)
+            self._observer.event("snapshot_unreadable", shard=replica.shard, error=error.message)
+            if isinstance(error, Corruption):
+                self._lifecycle.on_error(replica, error)
         # The replica may have been rebuilt meanwhile, and its new core may wait for this transfer (see `send`).
-        current = self._registry.replicas.get(outgoing.replica.replica_id)
+        current = self._registry.replicas.get(replica.replica_id)
         if current is not None and not current.stopped:
             current.raft.report_snapshot(to, ok)
             self._ready_queue.add(current)
 
-    def _drop(self, outgoing: _OutgoingSnapshot) -> None:
-        """Forgets a snapshot, and deletes its file in the background."""
-        del self._outgoing[outgoing.replica.replica_id]
-        if outgoing.file is not None and not self._closed:
-            outgoing.file.discard()
-
     # --- In -------------------------------------------------------------------------------------------------------------
 
-    def receive(
-        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
-    ) -> "IncomingSnapshot":
+    def receive(self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> "IncomingSnapshot":
         """Begins to receive a snapshot, and returns the sink for its chunks.
 
         Raises: `RaftCacheError` if the replica is not here or the snapshot is outdated; `StorageFull`.
@@ -282,7 +210,7 @@ class SnapshotTransfers:
         promised = sum(each.missing_bytes for each in self._incoming.values())
         try:
             self.space.admit(replica, message.meta, size=size, promised=promised)
-            file = replica.state.state_copies.begin_incoming(message.meta, size=size, digest=digest)
+            file = replica.state.state_copies.begin_incoming(message.meta, size=size)
         except RaftCacheError as error:
             self._note_failure(shard, "receive", error)
             raise

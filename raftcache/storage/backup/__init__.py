@@ -1,10 +1,9 @@
 """Backups: how a shard's state becomes compressed blocks, and how they are stored.
 
-    replica ──copy in a thread──► temporary file ──child: verify, compress──► pipe ──gRPC──► CLI ──► store
+    retained commit ──child: verify, compress──► pipe ──gRPC──► CLI ──► store
 
 The node's event loop touches no record of a backup. Only the CLI accesses the store, so nodes need no credentials.
 
-- `state_copy`: the copy of a replica's state on the node, from which a backup is read.
 - `stream`: the format of one shard's keys in a backup.
 - `manifest`: `manifest.json`, which lists the shards and files of a backup.
 - `archive`: writes and reads a backup in a directory or an object store.

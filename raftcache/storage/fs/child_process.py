@@ -33,14 +33,14 @@ ERROR_BYTES_MAX = 500
 class ChildProcess:
     """The parent's handle on a child process, which sends its results through a pipe, the *channel*."""
 
-    def __init__(self, module: str, *arguments: str, stdin: IO[bytes] | int = subprocess.DEVNULL) -> None:
+    def __init__(self, module: str, *arguments: str, nice: int = NICE) -> None:
         """Starts `module`, which must call `open_channel`. Raises: `OSError`."""
         self._channel, theirs = os.pipe()
         try:
             self._process = subprocess.Popen(
                 # -P: the directory in which the node was started must not decide which code runs.
                 [sys.executable, "-P", "-m", module, *arguments],
-                stdin=stdin,
+                stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
                 pass_fds=[theirs],
@@ -52,7 +52,7 @@ class ChildProcess:
         finally:
             os.close(theirs)
         with suppress(OSError):  # It works without both.
-            os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + NICE)
+            os.setpriority(os.PRIO_PROCESS, self._process.pid, os.nice(0) + nice)
             fcntl.fcntl(self._channel, fcntl.F_SETPIPE_SZ, CHANNEL_BYTES)
         assert self._process.stderr is not None, "it is a pipe"
         self._errors = b""

@@ -7,5 +7,7 @@
 - `damaged_file`: reads whatever is left of the records in a damaged LMDB file, for `raftcache debug recover`.
 - `open_envs`: closes idle environments to save file descriptors.
 - `verify_checkpoint`: the child process that verifies a checkpoint or a snapshot.
-- `pack_backup`: the child process that turns a copied state into a backup stream.
+- `export_commit`: the child process that turns a commit into a snapshot or a backup stream.
+- `export`: the parent's end of that process.
+- `compact_copy`: builds a snapshot's file from the pages of a commit.
 """

@@ -21,7 +21,7 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -34,7 +34,7 @@ FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} b
 """The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
 
 PAGE_HEADER: Final = struct.Struct("=QHHHH")
-_OVERFLOW_HEADER: Final = struct.Struct("=QHHI")
+OVERFLOW_HEADER: Final = struct.Struct("=QHHI")
 """The start of a run of pages that holds one large value: its page number, flags, and the number of pages."""
 NODE: Final = struct.Struct("=IHH")
 _META: Final = struct.Struct("=IIQQ" + 2 * "IHHQQQQQ" + "QQ")
@@ -56,6 +56,11 @@ PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
 _LITTLE_ENDIAN: Final = sys.byteorder == "little"
 _PAGES_MAX: Final = 1 << 34
 """The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
+_NO_PAGE: Final = (1 << 64) - 1
+SMALL_BYTES_MAX: Final = 1 << 20
+"""The size of the largest commit that is read without a child process. Verifying it takes up to 40 ms, while starting a
+process takes 170 ms.
+"""
 BATCH_READS: Final = 32
 """The most pages of one level, or large values, that a scan requests from the disk at once. It requests one batch while
 it reads the one before. More would delay the syncs of the log on a disk that limits the requests per second.
@@ -111,6 +116,25 @@ class MetaPage:
         trees = (self.free_list, self.records)
         return self.page_bytes * sum([tree.branch_pages + tree.leaf_pages + tree.overflow_pages for tree in trees])
 
+    @property
+    def is_small(self) -> bool:
+        """Whether this commit is verified sooner than a process starts. Free pages are not read, but each is counted."""
+        return self.used_bytes + self.page_count * 64 <= SMALL_BYTES_MAX
+
+    def compacted(self) -> "MetaPage":
+        """Returns the meta page of a new file that has only the pages of these records, with their root last."""
+        fields, tree = list(_META.unpack(self.root)), self.records
+        last = _META_PAGES + tree.branch_pages + tree.leaf_pages + tree.overflow_pages - 1
+        fields[6:12] = [0, 0, 0, 0, 0, _NO_PAGE]
+        fields[19:] = [last if tree.depth else _NO_PAGE, last, 1]
+        return MetaPage(_META.pack(*fields))
+
+
+def meta_page_of(meta: MetaPage, commit: int) -> bytes:
+    """Returns a whole page with the content of `meta`, as the commit with the id `commit` would write it."""
+    header = PAGE_HEADER.pack(commit % _META_PAGES, 0, _META_FLAG, 0, 0)
+    return (header + meta.root[:-8] + commit.to_bytes(8, sys.byteorder)).ljust(meta.page_bytes, b"\0")
+
 
 def read_root(descriptor: int) -> bytes:
     """Returns the meta page, without its page header, of the newest commit in the open LMDB file `descriptor`.
@@ -132,16 +156,19 @@ def restore_root(descriptor: int, root: bytes) -> None:
     meta = MetaPage(root)
     for commit in (max(0, meta.commit - 1), meta.commit):
         # LMDB uses its two meta pages in turns, and reads only the one with the higher id.
-        number = commit % _META_PAGES
-        page = PAGE_HEADER.pack(number, 0, _META_FLAG, 0, 0) + root[:-8] + commit.to_bytes(8, sys.byteorder)
-        os.pwrite(descriptor, page.ljust(meta.page_bytes, b"\0"), number * meta.page_bytes)
+        os.pwrite(descriptor, meta_page_of(meta, commit), commit % _META_PAGES * meta.page_bytes)
     os.ftruncate(descriptor, meta.page_count * meta.page_bytes)
+
+
+OnPage = Callable[[int, bytes, list[int]], None]
+"""Receives a page's level, its bytes and its nodes' offsets. Level 0 is a large value with the header of its pages."""
 
 
 class _PageTally:
     """The pages and records that a scan of a whole LMDB commit has met so far."""
 
-    def __init__(self, page_count: int) -> None:
+    def __init__(self, page_count: int, on_page: OnPage | None = None) -> None:
+        self.on_page = on_page
         self.seen = bytearray(page_count)
         """One byte for each page of the file, which is 1 once the page was found in a tree or on the free list."""
         self.seen[0] = self.seen[1] = 1
@@ -196,6 +223,8 @@ class CommitReader:
         except BaseException:
             os.close(self._descriptor)
             raise
+        self.on_page: OnPage | None = None
+        """Gets the records' pages during a scan of all keys: each level in key order, and a parent before its children."""
         self._page_bytes = self.meta.page_bytes
         # Reading ahead would fill the page cache with large folios, which double the cost of LMDB's later writes.
         os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
@@ -233,12 +262,13 @@ class CommitReader:
         A scan of all keys ends by checking the rest of the commit: the totals in its meta page, and that each page is
         either used or on the free list, exactly once.
         """
-        tally = _PageTally(self.meta.page_count) if not lo and hi is None else None
+        tally = _PageTally(self.meta.page_count, self.on_page) if not lo and hi is None else None
         for records in self._leaves(self.meta.records, lo, hi, tally):
             for record in records:  # noqa: UP028 - compiled, `yield from` is slower
                 yield record
         if tally is not None:
             tally.check_totals(self.meta.records)
+            tally.on_page = None
             self._read_free_list(tally)
             if (lost := tally.seen.find(0)) >= 0:
                 raise Corruption(f"page {lost} is neither used nor on the free list")
@@ -287,6 +317,8 @@ class CommitReader:
                 tally.mark(number, 1)
                 tally.leaf_pages += 1
                 tally.entries += len(keys)
+                if tally.on_page is not None:
+                    tally.on_page(1, page, offsets)
             for at in range(bisect_left(keys, lo) if lo else 0, len(keys) if hi is None else bisect_left(keys, hi)):
                 size, flags, key_bytes = _node(page, offsets[at])
                 start, value = offsets[at] + NODE_BYTES + key_bytes, b""
@@ -322,6 +354,8 @@ class CommitReader:
             if tally is not None:
                 tally.mark(number, 1)
                 tally.branch_pages += 1
+                if tally.on_page is not None:
+                    tally.on_page(level + 1, page, offsets)
             for at in range(max(0, bisect_right(keys, lo) - 1), len(keys) if hi is None else bisect_left(keys, hi)):
                 low, high, _ = _node(page, offsets[at])
                 yield low | high << 32, keys[at], keys[at + 1] if at + 1 < len(keys) else end
@@ -398,15 +432,19 @@ class CommitReader:
     def _read_values(self, batch: _RecordBatch, tally: _PageTally | None) -> list[tuple[bytes, bytes]]:
         """Returns the records of `batch` with their large values, whose pages are counted in `tally` if there is one."""
         for first, size, at in batch.large:
-            found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, HEADER_BYTES))
+            header = self._read(first, 0, HEADER_BYTES)
+            found, _, kind, count = OVERFLOW_HEADER.unpack(header)
             # The run may be longer than its value needs, because LMDB lets a value shrink in place.
             fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
             if found != first or kind != OVERFLOW or not fits:
                 raise Corruption(f"the overflow page {first} is damaged, or a leaf wrongly points to it")
+            value = self._read(first, HEADER_BYTES, size)
             if tally is not None:
                 tally.mark(first, count)
                 tally.overflow_pages += count
-            batch.records[at] = batch.records[at][0], self._read(first, HEADER_BYTES, size)
+                if tally.on_page is not None:
+                    tally.on_page(0, header + value, [])
+            batch.records[at] = batch.records[at][0], value
         return batch.records
 
     def _read(self, number: int, offset: int, size: int) -> bytes:

@@ -19,10 +19,8 @@ transaction's dirty pages take memory, which only flushes bound.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,11 +32,12 @@ from typing import NoReturn
 
 import lmdb
 
-from raftcache.errors import Corruption, StorageFull
+from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
+from raftcache.storage.lmdb.export import LmdbExport
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import CommitReader, read_root
+from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.probe import PageProbe
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
@@ -59,9 +58,6 @@ is half full. The other half is headroom: while a slow snapshot or backup retain
 
 MAP_BYTES_FLOOR = 256 << 20
 """The smallest memory map, even if address space is short. It holds the writes between two checkpoints."""
-
-PIPE_BYTES = 1 << 20
-"""LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
 
 LOCK_FILE = "lock.mdb"
 """The file in which LMDB lists the readers of an environment. It has a header, and a cache line for each reader."""
@@ -367,6 +363,10 @@ class LmdbRecords:
         """Returns whether the file fills more than half of the memory map, so that it should be reopened."""
         return self._suspended is None and 2 * self.used_bytes() > self._map_bytes
 
+    def growth_bytes_max(self) -> int:
+        """Returns by how much the file may grow until it reaches the last tenth of its map. A full map fails a commit."""
+        return max(0, self._map_bytes * 9 // 10 - self.used_bytes())
+
     def used_bytes(self) -> int:
         """Returns the bytes of all pages in the environment's file, including free pages."""
         if self._suspended is not None:
@@ -390,7 +390,7 @@ class LmdbRecords:
     def close(self) -> None:
         """Closes the environment, releases all retained commits, and drops the writes since the last `flush`.
 
-        No other thread may be copying a commit. It never raises.
+        It never raises.
         """
         for retained in self._retained_commits:
             retained.holders = 0
@@ -411,10 +411,7 @@ class LmdbRecords:
 
 
 class LmdbRetainedCommit:
-    """An LMDB read transaction that keeps the pages of one commit from being reused, and can copy that commit.
-
-    Only the event loop retains and releases it, and one other thread at a time may call `stream_to`.
-    """
+    """An LMDB read transaction that keeps the pages of one commit from being reused. Only the event loop uses it."""
 
     def __init__(self, owner: LmdbRecords, commit: int, root: bytes) -> None:
         self.commit = commit
@@ -429,7 +426,6 @@ class LmdbRetainedCommit:
         """Begins the read transaction that retains this commit, which must be the last one in `environment`. Call it
         again whenever the environment is reopened.
         """
-        self._environment = environment
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
     def retain(self) -> None:
@@ -448,50 +444,12 @@ class LmdbRetainedCommit:
                 self._transaction.abort()
         self.holders = max(0, self.holders - 1)
 
-    def stream_to(self, write: Callable[[bytes], None]) -> None:
-        """Passes a compacted LMDB file that holds only this commit to `write`, piece by piece. It blocks until the end.
+    def copy_bytes(self) -> int:
+        compact = MetaPage(self.root).compacted()
+        return compact.page_count * compact.page_bytes
 
-        A second thread lets LMDB write into a pipe, which this one reads at the pace of `write`.
-
-        Raises: `StorageFull` if concurrent writes have nearly filled the memory map; `Corruption` if LMDB finds its
-        pages inconsistent; `OSError`; and whatever `write` raises.
-        """
-        reading, writing = os.pipe()
-        failures: list[Exception] = []
-        with suppress(OSError):  # A user's pipe memory is limited. The default of 64 KiB works too.
-            fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        thread = threading.Thread(target=self._copy, args=(writing, failures), name="lmdb copy", daemon=True)
-        thread.start()
-        try:
-            while block := os.read(reading, PIPE_BYTES):
-                write(block)
-                if self._is_map_nearly_full():
-                    raise StorageFull("the copy was abandoned, because the state is rewritten faster than it is copied")
-        finally:
-            # Closing the pipe early ends the copy with EPIPE, so `failures` then says nothing new.
-            os.close(reading)
-            thread.join()
-        if failures:
-            raise failures[0]
-
-    def _copy(self, descriptor: int, failures: list[Exception]) -> None:
-        """Writes a compacted copy of this commit to `descriptor`, and closes the descriptor. An error is appended to
-        `failures`.
-
-        An uncompacted copy would hang: LMDB waits for the write transaction to end, and one is always open here.
-        """
-        try:
-            self._environment.copyfd(descriptor, compact=True, txn=self._transaction)
-        except lmdb.Error as error:
-            damage = Corruption(f"LMDB cannot copy the state: {error}")
-            failures.append(OSError(error.code, os.strerror(error.code)) if error.code > 0 else damage)
-        finally:
-            os.close(descriptor)
-
-    def _is_map_nearly_full(self) -> bool:
-        """Returns whether the file has grown into the last tenth of its memory map. A full map would fail a commit."""
-        information = self._environment.info()
-        return (information["last_pgno"] + 1) * self._environment.stat()["psize"] * 10 > information["map_size"] * 9
+    def export(self, backup_offset: int | None) -> LmdbExport:
+        return LmdbExport(os.path.abspath(self._owner.directory / DATA_FILE), self.root, backup_offset)
 
 
 def _choose_map_bytes(config: LmdbConfig, file_bytes: int) -> int:

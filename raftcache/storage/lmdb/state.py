@@ -26,11 +26,6 @@ from raftcache.storage.state.store import StateConfig, StateStore
 POLL_MS = 50
 """How often the parent checks for cancellation while the verifying child process runs."""
 
-QUICK_BYTES_MAX = 1 << 20
-"""The size of the largest state that is verified without a child process. Verifying it takes up to 40 ms, while
-starting a process takes 170 ms.
-"""
-
 
 def lmdb_state_store(
     directory: str,
@@ -102,6 +97,9 @@ class LmdbEngine:
     def wants_to_close(self) -> bool:
         return self._require_open().wants_to_close
 
+    def growth_bytes_max(self) -> int:
+        return self._require_open().growth_bytes_max()
+
     def needs_to_grow(self) -> bool:
         """Returns whether the LMDB file fills more than half of its memory map."""
         return self._require_open().needs_larger_map()
@@ -120,9 +118,7 @@ class SubprocessVerifier:
     """The `StateVerifier` of production. It verifies a large LMDB file in a child process, to spare the event loop."""
 
     def is_quick(self, root: bytes) -> bool:
-        meta = MetaPage(root)
-        # The free pages are not read, but each is counted.
-        return meta.used_bytes + meta.page_count * 64 <= QUICK_BYTES_MAX
+        return MetaPage(root).is_small
 
     def verify(
         self,

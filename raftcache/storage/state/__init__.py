@@ -1,16 +1,16 @@
 """A replica's state on disk: its database, its checkpoint, and the snapshots that it sends and receives.
 
 The *live state* is the database that the replica serves from. The *checkpoint* is one commit of that same database,
-which is synced and whose pages are kept from being overwritten. A *snapshot* is a copy of a checkpoint in a file of its
-own, usually on its way to another replica.
+which is synced and whose pages are kept from being overwritten. A *snapshot* is a copy of a checkpoint,
+usually on its way to another replica.
 
 - `store`: `StateStore`, which verifies, opens, checkpoints and replaces a replica's state. Start here.
-- `state_copies`: makes and receives the temporary copies for snapshots and backups.
+- `state_copies`: opens the streams for snapshots and backups, and makes and receives temporary copies.
 - `tasks`: runs the background work of both.
 - `engine`: the interfaces that a storage engine implements for the store.
 - `manifest`: the small file that says which commit is the checkpoint.
-- `snapshot_file`: writes a snapshot to a temporary file, and reads it for sending.
+- `snapshot_file`: writes a snapshot to a temporary file.
 - `incoming_snapshot`: writes a snapshot to disk while it arrives.
 - `file_check`: compares a database's file on the disk with its pages in the page cache.
-- `digest`: the checksum of a whole snapshot.
+- `commit_stream`: reads a retained commit as a snapshot or a backup stream.
 """

@@ -7,7 +7,7 @@ disk.
 `storage/lmdb/state.py` implements the interfaces for production, and the simulator has a model of them.
 """
 
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
 from raftcache.errors import RaftCacheError
@@ -28,6 +28,31 @@ class StateLost(RaftCacheError):
     reason: ClassVar[str] = "STATE_LOST"
 
 
+@dataclass(slots=True)
+class ExportPiece:
+    """The next bytes of a `CommitExport`, which may be none."""
+
+    data: bytes = b""
+    read_bytes: int = 0
+    """About how many bytes of the commit were read for this piece."""
+    verified: Checkpoint | None = None
+    """In the last piece, the state that the commit was found to hold."""
+
+
+class CommitExport(Protocol):
+    """Verifies a retained commit and turns it into a stream of bytes, in bounded memory and without disk space."""
+
+    def read(self, timeout_ms: int) -> ExportPiece:
+        """Returns what is ready after about `timeout_ms`. With 0 it never waits, so the event loop may call it.
+
+        Raises: `Corruption`, before the last byte, if the commit is damaged; `OSError`.
+        """
+        ...
+
+    def close(self) -> None:
+        """Ends the export without waiting. Another thread may be in `read`."""
+
+
 class RetainedCommit(Protocol):
     """One commit of a database, whose pages are not overwritten until it is released or the database is closed."""
 
@@ -41,13 +66,13 @@ class RetainedCommit(Protocol):
     def release(self) -> None:
         """Drops the reference that `retain_commit` or `retain` has taken. It does nothing if the database is closed."""
 
-    def stream_to(self, write: Callable[[bytes], None]) -> None:
-        """Passes a database file that holds only this commit to `write`, piece by piece.
+    def copy_bytes(self) -> int:
+        """Returns the exact size of a database file that holds only this commit."""
+        ...
 
-        It blocks, so one background task at a time calls it.
-
-        Raises: `Corruption` if the commit is damaged; `StorageFull`; `OSError`; and whatever `write` raises.
-        """
+    def export(self, backup_offset: int | None) -> CommitExport:
+        """Returns an export of that file, or else of the commit's backup stream from `backup_offset` on."""
+        ...
 
 
 class StateVerifier(Protocol):
@@ -134,6 +159,10 @@ class StateEngine(Protocol):
         save file descriptors. The database must stay open while the checkpoint is older than the last commit, because
         closing it would let the checkpoint's pages be reused.
         """
+        ...
+
+    def growth_bytes_max(self) -> int:
+        """Returns by how much the file may safely grow without `grow`. Any thread may ask. Raises: `StateLost`."""
         ...
 
     def needs_to_grow(self) -> bool:

@@ -43,18 +43,16 @@ class IncomingSnapshotFile:
         meta: SnapshotMeta,
         *,
         size: int,
-        digest: bytes,
         format: str,
         tasks: BackgroundTasks,
         complete: CompleteSnapshot,
         discard: Continuation,
     ) -> None:
-        """`meta`, `size` and `digest` are what the sender has announced. `format` is the file format that the snapshot
+        """`meta` and `size` are what the sender has announced. `format` is the file format that the snapshot
         must have. The transfer ends with a call of either `complete` or `discard`.
         """
         self._draft = draft
         self._meta = meta
-        self._digest = digest
         self._format = format
         self._tasks = tasks
         self._complete = complete
@@ -97,7 +95,7 @@ class IncomingSnapshotFile:
             header = self._parser.complete()
             if header.format != self._format:
                 raise UnsupportedVersion(f"the snapshot has the format '{header.format}', and not '{self._format}'")
-            if header.meta != self._meta or self._draft.digest.digest() != self._digest:
+            if header.meta != self._meta:
                 raise Corruption(f"the snapshot at index {self._meta.index} is not the one that was announced")
         except RaftCacheError as error:
             self.abandon()

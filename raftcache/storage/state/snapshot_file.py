@@ -1,4 +1,4 @@
-"""A snapshot in a temporary file: a copy of a checkpoint that is sent, has been received, or will replace its source.
+"""A snapshot in a temporary file: a copy of a checkpoint that has been received, or will replace its source.
 
     snapshot-<n>/data.mdb       deleted at the next start, unless it has become the replica's database
 
@@ -17,12 +17,8 @@ from collections.abc import Callable
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.fs.mirrored import seal, unseal
-from raftcache.storage.state.digest import BlockDigest
+from raftcache.storage.fs.mirrored import unseal
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint, fatal_on_error, sync_directory
-
-CHUNK_BYTES = 512 << 10
-"""The size of one chunk of a snapshot. Each costs a hop to a thread, and about 0.5 ms of the event loop."""
 
 SYNC_EVERY_BYTES = 8 << 20
 """The bytes written to a large file between two syncs. Each sync can delay the WAL's fdatasync by up to 80 ms at 100
@@ -55,8 +51,7 @@ class SnapshotDraft:
         """Creates the new `directory` with an empty data file in it. Raises: `OSError`."""
         self.directory = directory
         self.path = f"{directory}/{DATA_FILE}"
-        self.digest = BlockDigest()
-        """The running digest of the bytes in the file."""
+        self.size = 0
         self.unsynced = 0
         """The bytes appended since the last sync began. The code that starts a sync resets it."""
         self._disk = disk
@@ -65,8 +60,8 @@ class SnapshotDraft:
 
     def append(self, data: bytes) -> None:
         """Appends `data` to the file, without a sync. Raises: `OSError`."""
-        self._file.pwrite(data, self.digest.size)
-        self.digest.update(data)
+        self._file.pwrite(data, self.size)
+        self.size += len(data)
         self.unsynced += len(data)
 
     def sync(self) -> None:
@@ -92,79 +87,22 @@ class SnapshotDraft:
 
 
 class SnapshotFile:
-    """A complete, verified and synced snapshot in a temporary file, which can be sent or installed."""
+    """A complete, verified and synced snapshot in a temporary file, which can be installed."""
 
     def __init__(
-        self,
-        disk: Disk,
-        draft: SnapshotDraft,
-        checkpoint: Checkpoint,
-        indexes: StateIndexes,
-        remove: Callable[[str], None],
+        self, draft: SnapshotDraft, checkpoint: Checkpoint, indexes: StateIndexes, remove: Callable[[str], None]
     ) -> None:
         """Wraps the sealed `draft`, which holds `checkpoint`. `remove` deletes a directory in the background."""
         self.checkpoint = checkpoint
         self.indexes = indexes
         self.meta = checkpoint.meta
         self.directory = draft.directory
-        self.size = draft.digest.size
-        self.digest = draft.digest.digest()
-        self.damage = ""
-        """A description of the damage that a reader has found in the file, or "". A damaged file is not sent again."""
-        self._disk = disk
+        self.size = draft.size
         self._remove = remove
 
-    def reader(self) -> "SnapshotReader":
-        """Opens the snapshot for sending it to one replica. Raises: `RaftCacheError` if it cannot be opened."""
-        try:
-            return SnapshotReader(self._disk, self)
-        except OSError as error:
-            raise storage_error(error, action=f"{self.directory} cannot be opened") from error
-
     def discard(self) -> None:
-        """Deletes the file in the background. Readers that have it open can go on."""
+        """Deletes the file in the background."""
         self._remove(self.directory)
-
-
-class SnapshotReader:
-    """Reads a snapshot as the chunks to send to another replica: first its header, then its file."""
-
-    def __init__(self, disk: Disk, snapshot: SnapshotFile) -> None:
-        header = seal(snapshot.checkpoint)
-        self._head = HEADER_LENGTH.pack(len(header)) + header
-        self._snapshot = snapshot
-        self._path = f"{snapshot.directory}/{DATA_FILE}"
-        self._file = disk.open(self._path)
-        self._found = BlockDigest()
-        self.meta = snapshot.meta
-        self.digest = snapshot.digest
-        """The digest of the snapshot's file, which the receiver compares with what it has written."""
-        self.size = len(self._head) + snapshot.size
-        """The total bytes of all chunks."""
-
-    def chunk(self) -> bytes:
-        """Returns the next chunk of the snapshot, or no bytes at the end.
-
-        Raises: `Corruption` if the file cannot be read or has changed.
-        """
-        if self._head:
-            data, self._head = self._head, b""
-            return data
-        snapshot, found = self._snapshot, self._found
-        try:
-            data = self._file.pread(CHUNK_BYTES, found.size)
-        except OSError as error:
-            snapshot.damage = f"{self._path} cannot be read: {error.strerror}"
-            raise Corruption(snapshot.damage) from error
-        found.update(data)
-        if (not data or found.size >= snapshot.size) and found.digest() != self.digest:
-            snapshot.damage = f"{self._path} has changed since it was verified"
-            raise Corruption(snapshot.damage)
-        return data
-
-    def close(self) -> None:
-        """Closes the file. Further calls do nothing."""
-        self._file.close()
 
 
 class SnapshotStreamParser:

@@ -1,7 +1,4 @@
-"""The temporary copies of a replica's database: snapshots that it sends or receives, and the copy for a backup.
-
-A slow peer or backup client reads such a copy, so it does not keep the database from reusing its pages.
-"""
+"""The copies of a replica's database: the streams that it sends, and the temporary files that will replace it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,11 +8,11 @@ from raftcache.config.settings import StorageSection
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.storage.backup.state_copy import COPY_BYTES_PER_SECOND_MIN, BackupCopy
 from raftcache.storage.fs.background import (
     BackgroundTask,
 )
 from raftcache.storage.fs.disk import Disk
+from raftcache.storage.state.commit_stream import BackupReader, CommitStream, SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
 from raftcache.storage.state.manifest import (
@@ -30,7 +27,7 @@ class StateConfig:
     """The settings of a `StateStore`: the rate of copying a state, and the disk space to leave free."""
 
     copy_bytes_per_second: int = 128 << 20
-    """The rate limit of copies for snapshots and backups, which leaves disk bandwidth for the WAL; 0 means unlimited.
+    """The rate limit of the copy for a compaction, which leaves disk bandwidth for the WAL; 0 means unlimited.
 
     A low limit is costly, because the database cannot reuse its pages while a copy runs.
     """
@@ -43,7 +40,7 @@ class StateConfig:
 
 
 class StateCopies:
-    """Writes copies of a database into the replica's directory, at a bounded rate and leaving disk space free."""
+    """Opens streams of a database, and writes copies into the replica's directory while leaving disk space free."""
 
     def __init__(
         self,
@@ -63,7 +60,8 @@ class StateCopies:
         self._tasks = tasks
         self._config = config
         self._new_indexes = new_indexes
-        self._copying = False
+        self._streams: dict[CommitStream, int] = {}
+        """The streams that may be open, each with the database's `replaced_bytes()` counter at its commit."""
         self._drafts = 0
         """Counts the snapshot files created so far, to give each a unique name."""
         self._incoming: IncomingSnapshotFile | None = None
@@ -71,98 +69,67 @@ class StateCopies:
         self._received: list[SnapshotFile] = []
         """The snapshots that have arrived completely, and are neither installed nor discarded yet."""
 
-    def begin_snapshot(
-        self, checkpoint: Checkpoint, retained: RetainedCommit, on_done: OnSnapshot, *, uses_reserve: bool
-    ) -> None:
-        """Starts to make a snapshot, by copying and verifying the checkpoint's commit `retained`. With `uses_reserve`
-        it may use most of the disk's reserved space. See `StateStore.begin_snapshot`.
+    @property
+    def streams(self) -> list[CommitStream]:
+        """The open streams, each of which retains a commit."""
+        self._streams = {stream: replaced for stream, replaced in self._streams.items() if stream.is_open}
+        return list(self._streams)
+
+    def retained_by(self, stream: CommitStream) -> int:
+        """Returns the bytes of old pages that cannot be reused while `stream` is open. Raises: `StateLost`."""
+        return self._live.replaced_bytes() - self._streams[stream]
+
+    def open_snapshot(self, checkpoint: Checkpoint, retained: RetainedCommit, replaced_bytes: int) -> SnapshotReader:
+        """Does `StateStore.open_snapshot`, given the database's `replaced_bytes()` counter at the checkpoint."""
+        retained.retain()
+        reader = SnapshotReader(retained, checkpoint)
+        self._streams[reader] = replaced_bytes
+        return reader
+
+    def open_backup(self) -> BackupReader:
+        """Commits the state, which must have been flushed just now, and retains it until the result is closed.
+
+        Raises: `StateLost`, `OSError`.
         """
-        reserve = self._config.free_bytes_min // (4 if uses_reserve else 1)
+        self._live.flush()
+        replaced_bytes = self._live.replaced_bytes()
+        reader = BackupReader(self._live.retain_commit())
+        self._streams[reader] = replaced_bytes
+        return reader
+
+    def begin_compact_copy(self, checkpoint: Checkpoint, reader: SnapshotReader, on_done: OnSnapshot) -> None:
+        """Does `StateStore.begin_compact_copy`, and closes `reader`."""
+        reserve, rate = self._config.free_bytes_min // 4, self._config.copy_bytes_per_second
         try:
-            if self._copying:
-                raise Unavailable("another snapshot of this replica is being made")
-            draft = self._new_draft(self._live.space()[0], reserve)
+            draft = self._new_draft(reader.state_bytes, reserve)
         except (StorageFull, Unavailable) as error:
+            reader.close()
             self._tasks.post(partial(on_done, error))
             return
-        retained.retain()
-        self._copying = True
-
-        def write(block: bytes) -> None:
-            draft.append(block)
-            if draft.unsynced >= SYNC_EVERY_BYTES:
-                draft.unsynced = 0
-                draft.sync()
 
         def copy(task: BackgroundTask) -> None:
-            self._stream(retained, write, reserve, task)
+            while block := reader.read_file(task.check):
+                self._require_space(len(block) + reserve)
+                if not self._live.growth_bytes_max():
+                    raise StorageFull("the copy was abandoned, because the state is rewritten faster than it is copied")
+                draft.append(block)
+                if draft.unsynced >= SYNC_EVERY_BYTES:
+                    draft.unsynced = 0
+                    draft.sync()
+                task.pause(len(block) / rate if rate else 0)
             draft.seal()
 
         def copied(error: RaftCacheError | None) -> None:
-            self._copying = False
+            reader.close()
             if error is None:
                 self._complete(draft, lambda _: checkpoint, on_done)
             else:
                 self._discard(draft)
                 on_done(error)
 
-        self._tasks.run_reader("snapshot", retained, copy, copied)
+        self._tasks.run("compact copy", copy, copied)
 
-    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None], bytes_per_second: int = 0) -> None:
-        """Copies the replica's database to a temporary file for a backup, in the background.
-
-        The state machine must have been flushed just now. `on_done` receives the copy, or an error message. The copy
-        has the same rate limit as a snapshot. A nonzero `bytes_per_second` lowers that limit, but not below
-        `COPY_BYTES_PER_SECOND_MIN`.
-        """
-        try:
-            self._live.flush()
-            target = BackupCopy(self._directory)
-            try:
-                retained = self._live.retain_commit()
-            except BaseException:
-                target.close()
-                raise
-        except (StateLost, OSError) as error:
-            # After a `StateLost`, the replica meets the same error at its next step.
-            self._tasks.post(partial(on_done, str(error)))
-            return
-
-        def copied(error: RaftCacheError | None) -> None:
-            if error is not None:
-                target.close()
-            on_done(target if error is None else error.message)
-
-        rate_max = max(bytes_per_second, COPY_BYTES_PER_SECOND_MIN) if bytes_per_second else 0
-        copy = partial(self._stream, retained, target.append, self._config.free_bytes_min, rate_max=rate_max)
-        self._tasks.run_reader("backup copy", retained, copy, copied)
-
-    def _stream(
-        self,
-        retained: RetainedCommit,
-        write: Callable[[bytes], None],
-        reserve: int,
-        task: BackgroundTask,
-        *,
-        rate_max: int = 0,
-    ) -> None:
-        """Passes a copy of the commit `retained` to `write` at the configured rate, in a background task. Unless it is
-        0, `rate_max` lowers that rate to so many bytes per second.
-
-        Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
-        `RetainedCommit.stream_to`.
-        """
-        rate = self._config.copy_bytes_per_second
-        rate = min(rate, rate_max or rate)
-
-        def paced(block: bytes) -> None:
-            self._require_space(len(block) + reserve)
-            write(block)
-            task.pause(len(block) / rate if rate else 0)
-
-        retained.stream_to(paced)
-
-    def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingSnapshotFile:
+    def begin_incoming(self, meta: SnapshotMeta, *, size: int) -> IncomingSnapshotFile:
         """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
 
         It abandons any earlier one. A finished snapshot must be passed to `take_received` or `discard_received`.
@@ -184,7 +151,6 @@ class StateCopies:
             draft,
             meta,
             size=size,
-            digest=digest,
             format=self._live.format,
             tasks=self._tasks,
             complete=complete,
@@ -213,8 +179,9 @@ class StateCopies:
             self._incoming = None
 
     def close(self) -> None:
-        """Deletes the received snapshots. The background tasks must have been cancelled."""
-        self._copying = False
+        """Closes the streams and deletes the received snapshots. The background tasks must have been cancelled."""
+        for stream in self.streams:
+            stream.close()
         for snapshot in list(self._received):
             self.discard_received(snapshot)
 
@@ -253,7 +220,7 @@ class StateCopies:
 
         def done(result: Checkpoint | RaftCacheError) -> None:
             if isinstance(result, Checkpoint):
-                on_done(SnapshotFile(self._disk, draft, result, indexes, self._tasks.remove))
+                on_done(SnapshotFile(draft, result, indexes, self._tasks.remove))
             else:
                 indexes.abandon()
                 self._discard(draft)

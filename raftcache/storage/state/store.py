@@ -2,7 +2,7 @@
 
     <directory>/state-<generation>/     the database, written by the `StateEngine`
     <directory>/checkpoint.json         the manifest, which names the checkpoint; it has a mirror (`manifest.py`)
-    <directory>/snapshot-<n>/           a temporary copy that is being sent or received (`snapshot_file.py`)
+    <directory>/snapshot-<n>/           a temporary copy that is being received or compacted (`snapshot_file.py`)
 
 A checkpoint takes four steps, and costs the same however large the state is:
 
@@ -42,6 +42,7 @@ from raftcache.storage.fs.background import (
     Post,
 )
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import OnSnapshot
@@ -350,13 +351,18 @@ class StateStore:
     def reusable_bytes(self) -> int:
         """Returns about how many bytes the database can store in its free pages, without taking more disk space.
 
-        It is 0 while the database is being copied or verified, because those readers may still need the free pages.
+        It is 0 while the database is being verified, because the verifier may still need the free pages.
 
         Raises: `StateLost`.
         """
         if self._records is None or self._tasks.readers:
             return 0
-        return max(0, self._live.unused_bytes() - self.retained_bytes())
+        retained = max([self.retained_bytes(), *map(self.state_copies.retained_by, self.state_copies.streams)])
+        return max(0, self._live.unused_bytes() - retained)
+
+    def growth_bytes_max(self) -> int:
+        """Returns by how much the open database's file may grow while a stream is open. Raises: `StateLost`."""
+        return self._live.growth_bytes_max()
 
     def unsynced_bytes(self) -> int:
         """Returns about how many bytes were written to the database since its last sync began. Raises: `StateLost`."""
@@ -371,8 +377,8 @@ class StateStore:
         return self._may_close() and self._live.needs_to_grow()
 
     def _may_close(self) -> bool:
-        """Returns whether the database is open, and no task is reading a retained commit of it."""
-        return self._records is not None and not self._tasks.readers
+        """Returns whether the database is open, and no task or stream is reading a retained commit of it."""
+        return self._records is not None and not self._tasks.readers and not self.state_copies.streams
 
     def needs_compaction(self) -> bool:
         """Returns whether the database's file has enough unused space to be worth replacing by a snapshot of itself."""
@@ -555,18 +561,21 @@ class StateStore:
 
     # --- Snapshots ------------------------------------------------------------------------------------------------
 
-    def begin_snapshot(self, on_done: OnSnapshot, *, uses_reserve: bool = False) -> None:
-        """Copies the checkpoint to a temporary file and verifies the copy, in the background.
+    def open_snapshot(self) -> SnapshotReader:
+        """Returns a stream of the checkpoint, which stays retained until that is closed. Raises: `StateLost`."""
+        assert self._retained is not None, f"{self.directory} has no open state to read"
+        checkpoint = self._require_manifest().checkpoint
+        return self.state_copies.open_snapshot(checkpoint, self._retained, self._replaced_at_checkpoint)
 
-        `on_done` receives an error or the snapshot, which it must eventually discard. `Corruption` means that the
-        checkpoint is probably damaged. One snapshot is made at a time. `uses_reserve` lets the snapshot take three
-        quarters of `StateConfig.free_bytes_min`; set it for a snapshot that will free disk space.
+    def begin_compact_copy(self, on_done: OnSnapshot) -> None:
+        """Copies the checkpoint to a temporary file for `replace_by`, and verifies the copy, in the background.
+
+        `on_done` receives an error or the copy, which it must use or discard. `Corruption` means that the checkpoint is
+        probably damaged. The copy may take three quarters of `StateConfig.free_bytes_min`, because it will free space.
 
         Raises: `StateLost`.
         """
-        checkpoint, retained = self._require_manifest().checkpoint, self._retained
-        assert retained is not None, f"{self.directory} has no open state to copy"
-        self.state_copies.begin_snapshot(checkpoint, retained, on_done, uses_reserve=uses_reserve)
+        self.state_copies.begin_compact_copy(self._require_manifest().checkpoint, self.open_snapshot(), on_done)
 
     def _may_index_copy(self) -> bool:
         """Returns whether a snapshot's indexes may grow: they are the replica's only ones, or both fit into memory."""

@@ -32,12 +32,14 @@ from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
+from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
 from raftcache.storage.fs.disk import Disk, DiskFile
-from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.engine import ExportPiece, StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.background import InlineBackground
+from tests.framework.fakes.disk import SimulatedFile
 from tests.framework.fakes.page_cache import CachedRecords, SimulatedPageCache
 from tests.framework.fakes.records import MemoryRecords
 
@@ -241,6 +243,9 @@ class PagedEngine:
     def wants_to_close(self) -> bool:
         return self.profile.closes_when_idle and self._require_open().has_older_retain()
 
+    def growth_bytes_max(self) -> int:
+        return 1 << 60
+
     def needs_to_grow(self) -> bool:
         return 2 * self._require_open().file_bytes > self._map_bytes
 
@@ -282,6 +287,7 @@ class PagedRetainedCommit:
         self.root = database.root
         self.commit = database.last_commit
         self._database = database
+        self._copy_bytes = database.copy_bytes()
         self.retain()
 
     def retain(self) -> None:
@@ -291,16 +297,56 @@ class PagedRetainedCommit:
         if self in self._database.retained_commits:
             self._database.retained_commits.remove(self)
 
-    def stream_to(self, write: Callable[[bytes], None]) -> None:
-        file, parts, extents, first = self._database.file, [], [], 1
-        for extent in extents_of(file, self.root)[1:]:
-            count = len(pages_of(extent))
-            parts.append(_read(file, extent).ljust(count * PAGE_BYTES, b"\0"))
-            extents.append((first, extent[1], extent[2]))
-            first += count
+    def copy_bytes(self) -> int:
+        return self._copy_bytes
+
+    def export(self, backup_offset: int | None) -> "PagedExport":
+        return PagedExport(self._database.file, self, backup_offset)
+
+
+class PagedExport:
+    """A `CommitExport` in a few pieces. It reads the file again for the last one, so it needs its commit until then.
+
+    It fails with an error that is injected into the disk for the operation "export".
+    """
+
+    pieces = 2
+
+    def __init__(self, file: DiskFile, commit: PagedRetainedCommit, backup_offset: int | None) -> None:
+        self._file, self._commit, self._backup_offset = file, commit, backup_offset
+        self._stream = b""
+        self._count = 0
+
+    def read(self, timeout_ms: int) -> ExportPiece:
+        if isinstance(self._file, SimulatedFile):
+            self._file._disk.raise_fault("export", self._file.path)
+        self._count += 1
+        if self._count in (1, self.pieces):
+            leaves = [_read(self._file, extent) for extent in extents_of(self._file, self._commit.root)[1:]]
+            if self._count == 1:
+                self._begin(leaves)
+        lo, hi = (len(self._stream) * count // self.pieces for count in (self._count - 1, self._count))
+        verified = self._verified if self._count == self.pieces else None
+        return ExportPiece(self._stream[lo:hi], self._commit.copy_bytes() // self.pieces, verified)
+
+    def _begin(self, leaves: list[bytes]) -> None:
+        records = MemoryRecords({key: value for leaf in leaves for key, value in marshal.loads(leaf).items()})
+        require_intact(records)
+        self._verified = Checkpoint.of(records, format=FORMAT, root=self._commit.root)
+        if self._backup_offset is not None:
+            self._stream = b"".join(pack(records))[self._backup_offset :]
+            return
+        parts, extents, first = [], [], 1
+        for leaf in leaves:
+            extents.append((first, len(leaf), crc32(leaf)))
+            parts.append(leaf.ljust(len(pages_of(extents[-1])) * PAGE_BYTES, b"\0"))
+            first = pages_of(extents[-1]).stop
         branch = _encode(extents)
-        write(_ROOT.pack(1, first, len(branch), crc32(branch)).ljust(PAGE_BYTES, b"\0"))
-        write(b"".join([*parts, branch]))
+        root = _ROOT.pack(1, first, len(branch), crc32(branch)).ljust(PAGE_BYTES, b"\0")
+        self._stream = b"".join([root, *parts, branch])
+
+    def close(self) -> None:
+        pass
 
 
 class _Database:
@@ -334,6 +380,11 @@ class _Database:
     def file_bytes(self) -> int:
         """The bytes of all pages, including the free ones."""
         return len(self._taken) * PAGE_BYTES
+
+    def copy_bytes(self) -> int:
+        """Returns the size of a file with only the last commit, which ends with its branch."""
+        branch = self._extents.get(-1, (0, 0, 0))
+        return self.live_bytes - len(pages_of(branch)) * PAGE_BYTES + branch[1]
 
     def oldest_retained(self) -> int:
         """Returns the number of the oldest retained commit, or of the last commit if none is retained."""

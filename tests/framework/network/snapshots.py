@@ -23,9 +23,8 @@ def offer(to: int = 21, index: int = 900) -> InstallSnapshot:
 class Source:
     """A snapshot source that returns `data` in chunks, and fails after `fails_after` bytes if that is set."""
 
-    def __init__(self, data: bytes, *, digest: bytes = b"digest", fails_after: int | None = None) -> None:
+    def __init__(self, data: bytes, *, fails_after: int | None = None) -> None:
         self.size = len(data)
-        self.digest = digest
         self._data = data
         self._fails_after = fails_after
         self._position = 0
@@ -48,14 +47,12 @@ class Receiver:
     """The result to report for a complete snapshot. None keeps the sender waiting; `Sink.finished` then has the
     callback.
     """
-    offers: list[tuple[NodeId, ShardId, InstallSnapshot, int, bytes]] = field(default_factory=list)
+    offers: list[tuple[NodeId, ShardId, InstallSnapshot, int]] = field(default_factory=list)
     sinks: list["Sink"] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def begin(
-        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
-    ) -> SnapshotSink:
-        self.offers.append((from_node, shard, message, size, digest))
+    def begin(self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> SnapshotSink:
+        self.offers.append((from_node, shard, message, size))
         if self.refuse is not None:
             raise self.refuse
         sink = Sink(self)

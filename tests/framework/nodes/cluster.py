@@ -41,7 +41,7 @@ from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.wal.wal import WalConfig
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 from raftcache.transport.codec import decode_section
@@ -228,11 +228,13 @@ class Network:
                 done(False)
                 return
             try:
-                incoming = peer.engine.snapshots.receive(
-                    self._owner.node, shard, message, size=source.size, digest=source.digest
-                )
-                while chunk := source.chunk():
-                    incoming.add(chunk)
+                incoming = peer.engine.snapshots.receive(self._owner.node, shard, message, size=source.size)
+                try:
+                    while chunk := source.chunk():
+                        incoming.add(chunk)
+                except RaftCacheError:
+                    incoming.abort()
+                    raise
                 incoming.finish(done)
             except (RaftCacheError, SimulatedCrash):
                 done(False)

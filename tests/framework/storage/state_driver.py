@@ -2,6 +2,8 @@
 
 import queue
 from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import TypeVar
@@ -30,8 +32,17 @@ FIRST = SnapshotMeta(Index(1), Term(1), CONFIGURATION)
 LMDB = LmdbConfig(map_bytes_min=1 << 30)
 UNPACED = StateConfig(copy_bytes_per_second=0, free_bytes_min=0)
 TIMEOUT_SECONDS = 60
+CHUNK_BYTES = 512 << 10
 
 _Result = TypeVar("_Result")
+
+
+@dataclass
+class SentSnapshot:
+    """All bytes of a snapshot, as its sender has read them."""
+
+    meta: SnapshotMeta
+    data: bytes
 
 
 class Loop:
@@ -188,20 +199,25 @@ class Replica:
         error = self.try_checkpoint()
         assert error is None, error
 
-    def snapshot(self) -> SnapshotFile:
-        """Copies the checkpoint to a snapshot file, and asserts that this has succeeded."""
-        return finished(self.home.loop.result_of(self.store.begin_snapshot))
+    def snapshot(self) -> SentSnapshot:
+        """Reads the checkpoint as a snapshot. Raises: `Corruption`."""
+        with closing(self.store.open_snapshot()) as reader:
+            data = b"".join(iter(reader.chunk, b""))
+        assert reader.size == len(data)
+        return SentSnapshot(reader.meta, data)
 
-    def receive(self, snapshot: SnapshotFile) -> SnapshotFile | RaftCacheError:
+    def compact_copy(self) -> SnapshotFile:
+        """Copies the checkpoint to a file, and asserts that this has succeeded."""
+        return finished(self.home.loop.result_of(self.store.begin_compact_copy))
+
+    def receive(self, snapshot: SentSnapshot) -> SnapshotFile | RaftCacheError:
         """Receives another replica's `snapshot` chunk by chunk, and returns the received file or the error."""
-        reader = snapshot.reader()
-        incoming = self.store.state_copies.begin_incoming(reader.meta, size=reader.size, digest=reader.digest)
-        while chunk := reader.chunk():
+        incoming = self.store.state_copies.begin_incoming(snapshot.meta, size=len(snapshot.data))
+        for chunk in chunks_of(snapshot):
             incoming.add(chunk)
-        reader.close()
         return self.home.loop.result_of(incoming.finish)
 
-    def install(self, snapshot: SnapshotFile) -> None:
+    def install(self, snapshot: SentSnapshot) -> None:
         """Receives another replica's `snapshot`, and makes it this replica's state."""
         self.adopt(self.store.install(finished(self.receive(snapshot)).meta))
 
@@ -244,9 +260,6 @@ def finished(result: SnapshotFile | RaftCacheError) -> SnapshotFile:
     return result
 
 
-def chunks_of(snapshot: SnapshotFile) -> list[bytes]:
+def chunks_of(snapshot: SentSnapshot) -> list[bytes]:
     """Returns the chunks in which `snapshot` is sent."""
-    reader = snapshot.reader()
-    chunks = list(iter(reader.chunk, b""))
-    reader.close()
-    return chunks
+    return [snapshot.data[lo : lo + CHUNK_BYTES] for lo in range(0, len(snapshot.data), CHUNK_BYTES)]

@@ -34,7 +34,6 @@ def main(directory: Path) -> None:
         sender.checkpoint()
         snapshot = sender.snapshot()
         replica.install(snapshot)
-        snapshot.discard()
         promise()
         write(replica)
         replica.checkpoint()

@@ -22,6 +22,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.clock import SystemClock
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
 from raftcache.statemachine.model.layout import decode_record
@@ -376,3 +377,22 @@ def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_pat
             assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}
     finally:
         server.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rate", [(), ("--rate", "1GiB")])
+def test_only_the_default_rate_gives_way_to_slowed_writes(
+    old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rate: tuple[str, ...]
+) -> None:
+    """The default rate exists to spare the clients, whereas an operator may have other reasons."""
+    call, limits = AdminClient.call_with_retries, []
+
+    def slowing(admin: AdminClient, request: Any, **options: Any) -> Any:
+        if isinstance(response := call(admin, request, **options), admin_pb2.ReadCopyResponse):
+            response.slows_writes = True
+        return response
+
+    monkeypatch.setattr(AdminClient, "call_with_retries", slowing)
+    monkeypatch.setattr(TransferProgress, "expect_more", lambda self, **_: limits.append(self._bytes_per_second))
+    command(old, "backup", "save", tmp_path, *rate)
+    assert (1 << 30 if rate else 0) == limits[0]

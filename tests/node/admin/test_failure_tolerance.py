@@ -40,10 +40,11 @@ def led_by_first() -> InProcessCluster:
 
 def deny_snapshots(node: InProcessNode) -> None:
     node.disk.inject("create", errno.ENOSPC, path_part="/snapshot-", times=1 << 30)
+    node.disk.inject("export", errno.EMFILE, times=1 << 30)
 
 
 def leave_behind(nodes: InProcessCluster, *, full: int = 1) -> None:
-    """Makes the third node need a snapshot from the first, for which the node `full` has no space."""
+    """Makes the third node need a snapshot from the first, which fails at the node `full`."""
     deny_snapshots(nodes[full])
     nodes.isolate(nodes[3])
     nodes.tick(25)

@@ -362,7 +362,7 @@ def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_rem
     for start in nodes.held_snapshots:
         start()
     nodes.run()
-    assert not any(each.receivers for each in leader.engine.snapshots._outgoing.values())
+    assert not leader.engine.snapshots._outgoing
     assert not [path for path in victim.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 

@@ -1,7 +1,5 @@
 """Copies for backups, and the stages of a restore, on nodes in this process."""
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,8 +16,8 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.state import state_copies
+from raftcache.storage.state.engine import ExportPiece
+from tests.framework.fakes.state import PagedExport
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.watch_stream import Stream
 
@@ -28,12 +26,8 @@ DAY_MS = 86_400_000
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
-    """A cluster whose backup copies go to a real directory, because its disks are simulated."""
-    monkeypatch.setattr(state_copies, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
-    yield (nodes := InProcessCluster(3))
-    for node in nodes:
-        node.engine.backups.close()
+def nodes() -> InProcessCluster:
+    return InProcessCluster(3)
 
 
 def ask(nodes: InProcessCluster, method: str, *arguments: object, backup: int = BACKUP, **options: object) -> Any:
@@ -94,23 +88,48 @@ def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
 
 
 def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
-    """A nearly full disk drops its backup copies and refuses new ones, before it has to refuse writes."""
+    """A disk that fills drops the backup copies that retain pages. A new copy retains none, so it can be read."""
     node = follower(nodes)
     copy = copied(nodes, node)
-    node.disk_free = 2 * node.engine.settings.storage.disk_free_bytes_min - 1
+    nodes.put(nodes.lead(), b"k")
+    newer = copied(nodes, node, BACKUP + 1)
+    node.disk_free = 0
     nodes.tick()
     with pytest.raises(PreconditionFailed, match="nearly full"):
         ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
-    with pytest.raises(PreconditionFailed, match="disk_free_bytes_min"):
-        copied(nodes, node, BACKUP + 1)
+    assert ask(nodes, "read", SHARD, node.node, copy=newer, offset=0, backup=BACKUP + 1)[0]
+
+
+def test_damage_that_a_backup_finds_is_repaired(nodes: InProcessCluster) -> None:
+    """The backup is sent to another replica, and the damaged one is rebuilt."""
+    node = follower(nodes)
+    copy, path = copied(nodes, node), node.replica().state.data_path
+    for offset in range(512, node.disk.size_of(path), 512):
+        node.disk.flip_bit(path, offset, 1)
+    with pytest.raises(PreconditionFailed, match="damaged"):
+        ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
+    nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the repair")
+
+
+def test_a_disk_that_hangs_during_a_read_leaves_the_backup_to_another_node(
+    nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backup is not told to ask again for ever."""
+    monkeypatch.setattr(PagedExport, "read", lambda *_: ExportPiece())
+    monkeypatch.setattr(backups, "STUCK_NS", 10**9)
+    copy = copied(nodes, node := follower(nodes))
+    assert (b"", False) == ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
+    nodes.tick(20)
+    with pytest.raises(PreconditionFailed, match="stuck"):
+        ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
 
 
 def test_a_stuck_disk_leaves_the_backup_to_another_node(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup uses another node if the preferred one's disk is stuck, and later backups do not queue behind it."""
-    monkeypatch.setattr(state_copies.StateCopies, "begin_backup_copy", lambda *_: None)
-    monkeypatch.setattr(backups, "BACKUP_COPY_NS", 10**8)
+    monkeypatch.setattr(backups.BackupCopies, "_on_flushed", lambda *_: None)
+    monkeypatch.setattr(backups, "STUCK_NS", 10**8)
     node = follower(nodes)
     for backup in (BACKUP, BACKUP + 1):
         ask(nodes, "make_backup_copy", SHARD, node.node, backup=backup)
@@ -312,7 +331,7 @@ def test_revisions_pass_those_of_an_earlier_restore() -> None:
 
 BROKEN = {
     "raftcache.shard.state.backups.HeldBackupCopy": (
-        lambda replica, _, now_ns, _rate, held=backups.HeldBackupCopy: held(replica, 0, now_ns),
+        lambda replica, _, now_ns, held=backups.HeldBackupCopy: held(replica, 0, now_ns),
         test_a_follower_catches_up_before_it_is_copied,
     ),
     "raftcache.shard.routing.router._serves_restore": (

@@ -3,6 +3,7 @@
 import errno
 import itertools
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,10 +12,10 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
-from raftcache.shard.state import checkpoints, snapshots
+from raftcache.shard.state import checkpoints
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
-from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.store import OnDone, StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
 from tests.framework.fakes.state import EngineProfile, PagedEngine, simulated_state_store
@@ -409,8 +410,8 @@ def test_damaged_checkpoint_is_never_sent() -> None:
 
 
 @pytest.mark.slow
-def test_retries_share_one_copy_which_is_deleted_in_the_end() -> None:
-    """Transfers that fail again and again cost one copy of the checkpoint, and no copy outlives its last use."""
+def test_failed_transfers_leave_nothing_behind() -> None:
+    """Transfers that fail again and again write no file, and retain no commit afterwards."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -425,10 +426,10 @@ def test_retries_share_one_copy_which_is_deleted_in_the_end() -> None:
     nodes.no_new_connections.add((leader.node, follower.node))
     follower.start()
     nodes.until(lambda: len(leader.observer.of("snapshot_sent")) >= 3, "three attempts")
-    assert ["snapshot-1"] == [path.split("/")[-2] for path in copies()]
-    follower.crash()
-    nodes.tick(snapshots.KEEP_TICKS + 30)
     assert set() == copies()
+    follower.crash()
+    nodes.tick(30)
+    assert 1 == leader.replica().state._live.reference_count()
     nodes.no_new_connections.clear()
     follower.start()
     nodes.until(nodes.caught_up, "the follower to be level")
@@ -476,7 +477,7 @@ def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
     def offer(*, index: int, term: int, to: int | None = None, shard: ShardId = SHARD) -> None:
         meta = SnapshotMeta(Index(index), Term(1), voters)
         message = InstallSnapshot(type(sender)(to or replica.replica_id), sender, Term(term), meta)
-        follower.engine.snapshots.receive(leader.node, shard, message, size=10, digest=b"")
+        follower.engine.snapshots.receive(leader.node, shard, message, size=10)
 
     for refused in (
         {"index": 1, "term": replica.raft.term},
@@ -632,7 +633,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
     sent = engine.snapshots._outgoing
-    sent[replica.replica_id] = snapshots._OutgoingSnapshot(replica, Index(3))
+    sent[follower.replica().replica_id] = replica.replica_id, SimpleNamespace(meta=SimpleNamespace(index=3))
     assert needed(replica) == 3, "nor does one that was asked for because a state was lost, and not the log"
     sent.clear()
     progress.pending_snapshot = Index(0)

@@ -162,7 +162,7 @@ def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> obje
     raft = node.replica(shard).raft
     meta = SnapshotMeta(Index(raft.last_index + ahead), raft.term, raft.configuration)
     message = InstallSnapshot(raft.id, raft.leader, raft.term, meta)
-    return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size, digest=b"")
+    return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size)
 
 
 def test_state_stays_if_the_follower_catches_up_while_it_asks() -> None:

@@ -183,11 +183,11 @@ class CheckedEngine(PagedEngine):
         super().flush()
         engine = self._node.engine
         for replica in engine.replicas.values() if engine is not None else ():
-            tasks = len(replica.state._tasks._running)
+            tasks = len(replica.state._tasks._running) + len(replica.state.state_copies.streams)
             if replica.state._live is self and self.reference_count() > 1 + tasks:
                 self._checker.fail(
                     "retained bytes",
-                    f"{replica.state.directory} has {self.reference_count()} references and {tasks} running tasks",
+                    f"{replica.state.directory} has {self.reference_count()} references and {tasks} tasks and streams",
                 )
 
     def before_write(self, path: str, pages: range) -> None:
@@ -195,3 +195,7 @@ class CheckedEngine(PagedEngine):
             self._protected = self._checker.protected_pages(path)
         if not self._protected.isdisjoint(pages):
             self._checker.fail("retained pages", f"{pages} of {path} is written, and a manifest still names it")
+        for replica in self._node.engine.replicas.values() if self._node.engine is not None else ():
+            for stream in replica.state.state_copies.streams if replica.state._live is self else ():
+                if not self._checker._pages_of(path, stream._retained.root).isdisjoint(pages):
+                    self._checker.fail("streamed pages", f"{pages} of {path} is written, and a stream still reads it")

@@ -36,7 +36,7 @@ def over_limits(engine: Engine) -> list[str]:
     # that in the pause after it.
     held = len(engine.replicas) * 4 * (settings.storage.log_bytes_per_checkpoint + settings.storage.trailing_log_bytes)
     hold("log", engine.wal.log_bytes, held + WAL.retained_bytes_max + SEGMENTS_SPARE * WAL.segment_bytes)
-    transfers = sum(len(each.receivers) for each in engine.snapshots._outgoing.values())
+    transfers = len(engine.snapshots._outgoing)
     hold("snapshots on their way out", transfers, settings.raft.snapshots_out_max)
     for replica in engine.replicas.values():
         raft, name = replica.raft, f"replica {replica.replica_id}, "

@@ -73,8 +73,8 @@ def _inject(world: World, node: SimulatedNode, other: SimulatedNode) -> None:
 
 
 def _deny_snapshots(world: World, node: SimulatedNode, *, full: list[SimulatedNode]) -> None:
-    """Keeps `node` down until the others have compacted entries that it lacks. The nodes in `full` have no space for a
-    snapshot from then on.
+    """Keeps `node` down until the others have compacted entries that it lacks. The nodes in `full` can neither send
+    nor receive a snapshot from then on.
     """
     _kill(node)
     _pass_timeouts(world, 3)
@@ -86,6 +86,7 @@ def _deny_snapshots(world: World, node: SimulatedNode, *, full: list[SimulatedNo
     node.heal()
     for each in full:
         each.disk.inject("create", errno.ENOSPC, path_part="/snapshot-", times=1 << 30)
+        each.disk.inject("export", errno.EMFILE, times=1 << 30)
 
 
 def _checkpoint(node: SimulatedNode, shard: ShardId) -> None:

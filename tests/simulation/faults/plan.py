@@ -913,6 +913,12 @@ def _retried_pipelines(plan: Plan, script: _Script) -> Plan:
     return replace(plan, clients=0, pipelines=1, pipeline_window=4, pause_ms_max=20, delay_ms_max=30, loss=0.05)
 
 
+def _busy_senders(plan: Plan, script: _Script) -> Plan:
+    """Leaders take a checkpoint after nearly every write while they send snapshots."""
+    plan = _snapshots(plan, script)
+    return replace(plan, settings=with_settings(plan.settings, log_bytes_per_checkpoint=100, memtable_bytes=1))
+
+
 def _snapshots(plan: Plan, script: _Script) -> Plan:
     """One node keeps losing its state and gets snapshots, while clients write under sessions."""
     node = script.draw.randint(1, 3)
@@ -1096,6 +1102,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "lagging candidate": _lagging_candidate,
     "retried pipelines": _retried_pipelines,
     "snapshots": _snapshots,
+    "busy senders": _busy_senders,
     "no room": _no_room,
     "no room for repairs": _no_room_for_repairs,
     "lagging watches": partial(_lagging_follower, feature="watch"),

@@ -1,8 +1,10 @@
 """Worlds with many checkpoints, crashes and damaged states; and the broken builds that they must catch."""
 
+from functools import partial
+
 import pytest
 
-from tests.simulation.faults.plan import checkpointing
+from tests.simulation.faults.plan import checkpointing, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 
 
@@ -33,3 +35,12 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
 def test_a_broken_checkpoint_is_caught(bug: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug in checkpoints violates the expected invariant within a few seeds."""
     assert_caught(bug, checkpointing, by=invariant, first_seed=first_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_stream_outlasts_the_checkpoints_of_its_sender() -> None:
+    """A world in which a stream without its own reference loses its pages passes with that reference."""
+    draw = partial(targeted, name="busy senders")
+    plan = assert_caught("stream_retains_nothing", draw, by="streamed pages", first_seed=2)
+    assert_passes_with({"snapshot_installed"}, draw, first_seed=plan.seed)

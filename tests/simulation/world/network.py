@@ -19,8 +19,9 @@ from raftcache.raft.messages import (
     RequestVote,
     VoteReply,
 )
+from raftcache.shard.state.snapshots import IncomingSnapshot
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.transport.requests import decode_error, encode_error
 from tests.framework.network.raft_messages import section
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 STALL_NS = 3_000 * NS_PER_MS
-"""After this long, the sender of a snapshot gives up."""
+"""After this long without progress, either end of a snapshot transfer gives up."""
 
 
 def _arrive(speaker: SimulatedNode, process: int, data: bytes, peer: SimulatedNode) -> None:
@@ -138,48 +139,9 @@ class SimulatedNetwork:
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:
-        world, owner, generation = self._world, self._owner, self._owner.generation
-        over = False
-
-        def done(ok: bool) -> None:
-            nonlocal over
-            if not over and owner.generation == generation and owner.server is not None:
-                over = True
-                on_done(ok)
-
-        # As in production, a transfer that stalls is abandoned.
-        world.after(STALL_NS, lambda: done(False), node=owner)
-        chunks = []
-        try:
-            while chunk := reader.chunk():
-                chunks.append(chunk)
-        except (RaftCacheError, OSError):
-            world.after(0, lambda: done(False), node=owner)
-            return
-
-        def arrive(peer: SimulatedNode) -> None:
-            assert peer.server is not None
-            engine = peer.server.engine
-            if engine is None or not peer.hears(owner, generation):
-                world.deliver(peer.node, owner.node, b"refused", lambda _: done(False))
-                return
-            try:
-                with peer.offered(shard, reader.size):
-                    incoming = engine.snapshots.receive(
-                        owner.node, shard, message, size=reader.size, digest=reader.digest
-                    )
-                for chunk in chunks:
-                    incoming.add(chunk)
-                incoming.finish(lambda ok: world.deliver(peer.node, owner.node, b"done", lambda _: done(ok)))
-            except RaftCacheError:
-                world.deliver(peer.node, owner.node, b"refused", lambda _: done(False))
-
-        if world.copies(owner.node, node):
-            world.deliver(owner.node, node, reader.digest, arrive)
-        else:
-            world.after(500 * NS_PER_MS, lambda: done(False), node=owner)
-        if owner.armed == "InstallSnapshot":
-            owner.message_left()
+        _SnapshotTransfer(self._owner, self._world.nodes[node], shard, message, reader, on_done).begin()
+        if self._owner.armed == "InstallSnapshot":
+            self._owner.message_left()
 
     def connected(self, node: NodeId) -> bool:
         return self._world.connected(self._owner.node, node)
@@ -219,3 +181,86 @@ class SimulatedNetwork:
     def set_cluster(self, cluster: ClusterId) -> None:
         if self._owner.handshakes is not None:
             self._owner.handshakes.set_cluster(cluster)
+
+
+class _SnapshotTransfer:
+    """Sends a snapshot with a round trip for each chunk, so that writes and faults of both ends come in between."""
+
+    def __init__(
+        self,
+        sender: SimulatedNode,
+        receiver: SimulatedNode,
+        shard: ShardId,
+        message: InstallSnapshot,
+        reader: SnapshotReader,
+        on_done: Callable[[bool], None],
+    ) -> None:
+        self._world, self._sender, self._receiver = sender.world, sender, receiver
+        self._shard, self._message, self._reader, self._on_done = shard, message, reader, on_done
+        self._sender_generation, self._receiver_generation = sender.generation, 0
+        self._incoming: IncomingSnapshot | None = None
+        self._sent = self._received = 0
+        self._over = False
+
+    def begin(self) -> None:
+        if self._world.copies(self._sender.node, self._receiver.node):
+            self._send(self._reader.chunk())
+        else:
+            self._world.after(500 * NS_PER_MS, lambda: self._end(False), node=self._sender)
+
+    def _is_sending(self) -> bool:
+        return not self._over and self._sender.generation == self._sender_generation and self._sender.server is not None
+
+    def _end(self, ok: bool) -> None:
+        if self._is_sending():
+            self._over = True
+            self._on_done(ok)
+
+    def _send(self, header: bytes = b"") -> None:
+        if not self._is_sending():
+            return
+        try:
+            chunk, last = header + self._reader.chunk(), self._reader.is_complete
+        except RaftCacheError:
+            self._world.after(0, lambda: self._end(False), node=self._sender)
+            return
+        self._sent = sent = self._sent + 1
+        self._world.after(STALL_NS, lambda: self._end(False) if sent == self._sent else None, node=self._sender)
+        self._world.deliver(self._sender.node, self._receiver.node, chunk, lambda _: self._receive(chunk, last))
+
+    def _receive(self, chunk: bytes, last: bool) -> None:
+        peer = self._receiver
+        assert peer.server is not None
+        restarted = self._incoming is not None and peer.generation != self._receiver_generation
+        if restarted or peer.server.engine is None or not peer.hears(self._sender, self._sender_generation):
+            self._reply(b"refused", lambda: self._end(False))
+            return
+        self._received = received = self._received + 1
+        try:
+            if self._incoming is None:
+                self._receiver_generation = peer.generation
+                with peer.offered(self._shard, self._reader.size):
+                    self._incoming = peer.server.engine.snapshots.receive(
+                        self._sender.node, self._shard, self._message, size=self._reader.size
+                    )
+            self._incoming.add(chunk)
+        except RaftCacheError:
+            self._abort(received)
+            self._reply(b"refused", lambda: self._end(False))
+            return
+        if last:
+            self._incoming.finish(lambda ok: self._reply(b"done", lambda: self._end(ok)))
+        else:
+            self._world.after(STALL_NS, lambda: self._abort(received), node=peer)
+            # Some transfers last for several checkpoints of their sender.
+            slow = peer.node not in self._world.healed and self._world.random.random() < 0.5
+            pause_ns = self._world.random.randrange(STALL_NS // 3) if slow else 0
+            self._world.after(pause_ns, lambda: self._reply(b"more", self._send), node=peer)
+
+    def _abort(self, received: int) -> None:
+        """Discards the snapshot at the receiver, unless more than `received` chunks have arrived."""
+        if self._incoming is not None and received == self._received:
+            self._incoming.abort()
+
+    def _reply(self, data: bytes, then: Callable[[], None]) -> None:
+        self._world.deliver(self._receiver.node, self._sender.node, data, lambda _: then())

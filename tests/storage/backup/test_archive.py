@@ -1,28 +1,22 @@
 """Backup archives: saved records are read back unchanged, and all damage is detected."""
 
-import os
 import random
-import time
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.errors import Corruption, PreconditionFailed, Unavailable, UnsupportedVersion
+from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup import manifest as backup_manifest
-from raftcache.storage.backup import state_copy, stream
+from raftcache.storage.backup import stream
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
-from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.fs.background import BackgroundTask
-from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import Shard
 
 USERS = AuthTable().with_new_user("root", roles=("admin",), password_hash="<hash>").with_enabled(True)
@@ -191,30 +185,3 @@ def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None
     """Any error of the store is raised as an `ArchiveError` that names the location."""
     with pytest.raises(ArchiveError, match=location):
         saved(location, shard.records)
-
-
-@pytest.mark.slow
-def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) -> None:
-    """When the child process finds damage in a copy, the reader gets an error instead of a truncated stream."""
-    live = LmdbRecords(tmp_path, LmdbConfig())
-    for key, record in shard.records.scan(b"", None):
-        live.put(key, record)
-    live.flush()
-    live.close()
-    with closing(BackupCopy(str(tmp_path))) as copy, pytest.raises(Unavailable, match="fails its checksum"):
-        copy.append((tmp_path / DATA_FILE).read_bytes().replace(b"v" * 199, b"v" * 198 + b"w"))
-        offset = 0
-        while True:
-            offset += len(copy.read(offset))
-            time.sleep(0.01)
-
-
-def test_a_copy_reaches_the_disk_and_leaves_it_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A burst of writing or freeing would make the log's syncs, and so the clients, wait for the disk."""
-    synced_mib: list[int] = []
-    monkeypatch.setattr(os, "fdatasync", lambda file: synced_mib.append(os.fstat(file).st_size >> 20))
-    monkeypatch.setattr(state_copy, "_free_in_thread", lambda free: free(BackgroundTask()))
-    with closing(BackupCopy(str(tmp_path))) as copy:
-        for _ in range(3):
-            copy.append(bytes(3 << 20))
-    assert [3, 6, 9, 8, 4, 0] == synced_mib

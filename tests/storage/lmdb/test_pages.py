@@ -13,6 +13,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import Corruption
+from raftcache.storage.lmdb.compact_copy import CompactCopy
 from raftcache.storage.lmdb.pages import BATCH_BYTES, BATCH_READS, CommitReader, MetaPage, restore_root
 from raftcache.storage.lmdb.records import LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE
@@ -41,7 +42,7 @@ def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
         if draw.random() < 0.4:
             assert content == read_all(path, retained.root)
             if draw.random() < 0.3:
-                assert content == copied(retained, directory / "copy")
+                assert content == copied(path, retained, directory / "copy")
                 records.close()
                 with path.open("r+b") as file:
                     restore_root(file.fileno(), retained.root)
@@ -62,10 +63,23 @@ def rare_cases(meta: MetaPage, path: Path) -> set[str]:
     return {name for name, found in cases.items() if found}
 
 
-def copied(retained: LmdbRetainedCommit, path: Path) -> Contents:
-    with path.open("wb") as file:
-        retained.stream_to(file.write)  # type: ignore[arg-type] # its result is ignored
-    return read_all(path)
+def copied(source: Path, retained: LmdbRetainedCommit, directory: Path) -> Contents:
+    """Returns the records of a compact copy, which must have the announced size and be a file that LMDB can write to."""
+    directory.mkdir(exist_ok=True)
+    path, pieces = directory / "data.mdb", []
+    with closing(CommitReader(str(source), retained.root)) as reader:
+        copy = CompactCopy(reader.meta, pieces.append)
+        reader.on_page = copy.add
+        list(reader.scan(b"", None))
+        copy.flush()
+    assert retained.copy_bytes() == path.write_bytes(b"".join(pieces))
+    content = read_all(path)
+    with closing(LmdbRecords(directory, CONFIG)) as records:
+        assert content == {key: records.get(key) for key in content}
+        records.put(b"added", b"")
+        records.flush()
+    assert content | {b"added": b""} == read_all(path)
+    return content
 
 
 @pytest.mark.parametrize(

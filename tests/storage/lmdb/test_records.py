@@ -1,7 +1,6 @@
 """Records in LMDB: a dict with an order, and nothing of LMDB but `StateLost` ever comes out."""
 
 import resource
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -142,7 +141,7 @@ def test_file_that_is_no_environment_is_lost_state(tmp_path: Path) -> None:
 
 
 def test_retained_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) -> None:
-    """A copy that is drawn late, in another thread, holds what was committed when it was retained, and nothing else."""
+    """A commit that is read late holds what was committed when it was retained, and nothing else."""
     (tmp_path / "live").mkdir()
     records = LmdbRecords(tmp_path / "live", LARGE)
     expected = {b"%05d" % number: b"old" for number in range(5000)}
@@ -156,14 +155,9 @@ def test_retained_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path
             records.put(key, b"new%d" % round_)
         records.delete(b"00000")
         records.flush()
-    with (tmp_path / "copy").open("wb") as file:
-        thread = threading.Thread(target=copy.stream_to, args=(file.write,))
-        thread.start()
-        thread.join()
-    copy.release()
     records.close()
 
-    with closing(CommitReader(str(tmp_path / "copy"), None)) as closed:
+    with closing(CommitReader(str(tmp_path / "live/data.mdb"), copy.root)) as closed:
         assert dict(closed.scan(b"", None)) == expected
 
 

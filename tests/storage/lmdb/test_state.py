@@ -13,16 +13,14 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, StateIndexes
-from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.backup.stream import pack
-from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.child_process import CHANNEL_VARIABLE
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import REQUEST_BYTES, CommitReader, MetaPage, read_root
+from raftcache.storage.lmdb.pages import REQUEST_BYTES, SMALL_BYTES_MAX, CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
-from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
+from raftcache.storage.lmdb.state import LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.python_hook import path_with_hook
@@ -39,8 +37,8 @@ def home(tmp_path: Path) -> Iterator[Home]:
 def closed_large_state(home: Home) -> Replica:
     """Returns a closed replica whose checkpoint is too large to be verified on the event loop."""
     replica = Replica(home).bootstrap()
-    replica.put_many({b"key": b"precious value", b"large 1": bytes(QUICK_BYTES_MAX // 2)})
-    replica.put(b"large 2", bytes(QUICK_BYTES_MAX // 2))
+    replica.put_many({b"key": b"precious value", b"large 1": bytes(SMALL_BYTES_MAX // 2)})
+    replica.put(b"large 2", bytes(SMALL_BYTES_MAX // 2))
     replica.checkpoint()
     replica.store.close()
     return replica
@@ -118,8 +116,8 @@ def test_output_of_a_python_hook_changes_no_result(
     if child == "verifier":
         assert home.loop.result_of(store.begin_verification) is None
     else:
-        with closing(CommitReader(store.data_path, None)) as reader, closing(BackupCopy(str(tmp_path))) as copy:
-            copy.append(Path(store.data_path).read_bytes())
+        store = Replica(home, 2).bootstrap().store
+        with closing(CommitReader(store.data_path, None)) as reader, closing(store.state_copies.open_backup()) as copy:
             expected, stream = b"".join(pack(reader)), bytearray()
             wait_until(lambda: stream.extend(copy.read(len(stream))) or len(stream) >= len(expected), "the stream")
         assert expected == stream
@@ -278,24 +276,16 @@ def test_deleted_records_make_space_at_once(home: Home) -> None:
     assert replica.store.space()[0] < empty + 100_000
 
 
-def test_state_rewritten_during_its_copy_is_not_lost(tmp_path: Path) -> None:
+def test_state_rewritten_during_its_copy_is_not_lost(home: Home) -> None:
     """A copy that retains so many pages that the map would fill up is abandoned, and the state survives."""
-    records = LmdbRecords(tmp_path, LmdbConfig(map_bytes_min=16 << 20))
-
-    def write(count: int) -> None:
-        for number in range(count):
-            records.put(b"%d" % number, bytes(3_000))
-        records.flush()
-
-    write(1_700)
-    retained = records.retain_commit()
-    write(1_700)
-    with pytest.raises(StorageFull, match="was abandoned"):
-        retained.stream_to(lambda block: write(100))
-    retained.release()
-    for _ in range(50):
-        write(100)
-    records.close()
+    replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=4 << 20)).bootstrap()
+    while replica.store.growth_bytes_max():
+        replica.put(b"key", bytes(50_000))
+        replica.commit()
+    assert "was abandoned" in str(home.loop.result_of(replica.store.begin_compact_copy))
+    for _ in range(10):
+        replica.checkpoint()
+        replica.put(b"key", bytes(50_000))
 
 
 def test_snapshot_with_another_page_size_is_installed_and_written_to(home: Home) -> None:
@@ -322,7 +312,7 @@ def test_snapshot_with_another_page_size_is_installed_and_written_to(home: Home)
     rewrite(receiver, 5)
 
     assert (5, b"1", bytes(40_000)) == (receiver.reopen(), receiver.get(b"small"), receiver.get(b"large"))
-    assert page_bytes == MetaPage(receiver.snapshot().checkpoint.root).page_bytes
+    assert page_bytes == MetaPage(receiver.compact_copy().checkpoint.root).page_bytes
 
 
 def test_idle_environment_is_closed_only_at_its_checkpoint(home: Home) -> None:
@@ -375,30 +365,16 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
     assert replica.get(b"key0") is not None
 
 
-@pytest.mark.parametrize(("asked_mib", "expected_mib"), [(0, 128), (1, 16), (40, 40), (999, 128)])
-def test_a_backup_chooses_the_rate_of_its_copy_within_bounds(
-    home: Home, monkeypatch: pytest.MonkeyPatch, asked_mib: int, expected_mib: int
-) -> None:
-    """No backup can retain the state's pages for ever, or copy faster than a snapshot."""
-    store, pauses = Replica(home).bootstrap().store, []
-    store.state_copies._config = replace(store.state_copies._config, copy_bytes_per_second=128 << 20)
-    monkeypatch.setattr(BackgroundTask, "pause", lambda _, seconds: pauses.append(seconds))
-    with closing(home.loop.result_of(lambda done: store.state_copies.begin_backup_copy(done, asked_mib << 20))) as copy:
-        assert pytest.approx(expected_mib << 20) == copy._file.tell() / sum(pauses)
-
-
 @pytest.mark.slow
-def test_backup_that_is_read_slowly_retains_nothing(home: Home) -> None:
-    """While a backup waits for its reader, checkpoints release their pages and the file does not grow."""
+def test_backup_that_has_ended_retains_nothing(home: Home) -> None:
+    """After a backup, checkpoints release their pages and the file does not grow."""
     replica = Replica(home).bootstrap()
-    copy = home.loop.result_of(replica.store.state_copies.begin_backup_copy)
-    assert isinstance(copy, BackupCopy)
+    replica.store.state_copies.open_backup().close()
     sizes = []
     for _ in range(20):
         rewrite(replica, 2)
         replica.checkpoint()
         sizes.append(file_bytes(replica))
-    copy.close()
 
     assert sizes[-1] <= 1.2 * sizes[3]
 
@@ -409,7 +385,7 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
     assert store.open() is None
 
     with pytest.raises(StorageFull, match="needs"):
-        store.state_copies.begin_incoming(FIRST, size=1000, digest=b"")
+        store.state_copies.begin_incoming(FIRST, size=1000)
 
 
 def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -418,8 +394,8 @@ def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.Mon
     with monkeypatch.context() as patch:
         patch.setattr(OsDisk, "free_bytes", lambda self, path: 5_000)
         patch.setattr(OsDisk, "mkdir", lambda self, path: pytest.fail("it was begun"))
-        assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
-    assert FIRST == replica.snapshot().meta
+        assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
+    assert FIRST == replica.compact_copy().meta
 
 
 @pytest.mark.slow
@@ -434,7 +410,7 @@ def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> N
     replica.checkpoint()
     assert replica.store.needs_compaction()
     before = file_bytes(replica)
-    replica.store.replace_by(replica.snapshot())
+    replica.store.replace_by(replica.compact_copy())
 
     assert 3 == replica.reopen()
     assert (False, True) == (replica.store.needs_compaction(), file_bytes(replica) < before // 10)
@@ -464,7 +440,7 @@ def test_paced_copy_is_the_same_copy(home: Home) -> None:
     replica.bootstrap().put_many({b"key%d" % number: bytes(5000) for number in range(100)})
     replica.checkpoint()
 
-    assert replica.snapshot().size > 500_000
+    assert replica.compact_copy().size > 500_000
 
 
 @pytest.mark.slow
@@ -489,7 +465,7 @@ def test_snapshot_reopens_an_idle_environment(home: Home) -> None:
     replica = Replica(home).bootstrap()
     assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
 
-    assert FIRST == replica.snapshot().meta
+    assert FIRST == replica.compact_copy().meta
 
 
 ON_A_FULL_DISK = """

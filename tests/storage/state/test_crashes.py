@@ -108,7 +108,7 @@ def life(create: StoreFactory) -> list[Moment]:
     write(replica, 1)
     run.attempt("checkpoint", outcome_of(replica), checkpoint)
     run.attempt("second checkpoint", older := outcome_of(replica), checkpoint)
-    snapshot = replica.snapshot()
+    snapshot = replica.compact_copy()
     run.attempt("blocking checkpoint", outcome_of(replica), replica.store.checkpoint_now)
     run.attempt("compaction", older, lambda: compact(snapshot))
     write(replica, 3)

@@ -122,7 +122,7 @@ def test_full_disk_during_a_receipt_is_told_to_the_sender(disk: SimulatedDisk, h
     """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its file."""
     snapshot = replica.snapshot()
     stream = b"".join(chunks_of(snapshot))
-    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream))
     disk.inject("pwrite", errno.ENOSPC, path_part="replicas/2")
 
     with pytest.raises(StorageFull):
@@ -136,9 +136,7 @@ def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeyp
     """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, so that the log is not kept waiting."""
     snapshot = large_sender(home, 2 * SYNC_EVERY_BYTES).snapshot()
     chunks = chunks_of(snapshot)
-    incoming = blank(home).store.state_copies.begin_incoming(
-        snapshot.meta, size=sum(map(len, chunks)), digest=snapshot.digest
-    )
+    incoming = blank(home).store.state_copies.begin_incoming(snapshot.meta, size=sum(map(len, chunks)))
     syncs: list[str] = []
     monkeypatch.setattr(SimulatedFile, "fdatasync", lambda file: syncs.append(file.path))
     for chunk in chunks:
@@ -152,9 +150,9 @@ def test_snapshot_that_cannot_be_written_leaves_nothing(disk: SimulatedDisk, hom
     before = home.names(1)
     disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
 
-    assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
+    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
     assert before == home.names(1)
-    assert FIRST == replica.snapshot().meta
+    assert FIRST == replica.compact_copy().meta
 
 
 def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk, replica: Replica) -> None:
@@ -170,7 +168,7 @@ def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk
 def test_failed_snapshot_and_checkpoint_retain_nothing(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
     """After both have failed, later checkpoints still let the file reuse its pages."""
     disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
-    assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
+    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
     disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json.tmp")
     assert isinstance(replica.try_checkpoint(), StorageFull)
     sizes = []

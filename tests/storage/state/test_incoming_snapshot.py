@@ -1,4 +1,4 @@
-"""A snapshot is proven by its digest, and received at the pace of the disk."""
+"""A snapshot is verified, and received at the pace of the disk."""
 
 import threading
 from pathlib import Path
@@ -16,6 +16,7 @@ from tests.framework.storage.state_driver import (
     TIMEOUT_SECONDS,
     Home,
     Replica,
+    SentSnapshot,
     blank,
     chunks_of,
     finished,
@@ -28,13 +29,13 @@ def home() -> Home:
 
 
 @pytest.fixture
-def snapshot(home: Home) -> SnapshotFile:
+def snapshot(home: Home) -> SentSnapshot:
     """A snapshot of the first state of replica 1."""
     return Replica(home).bootstrap().snapshot()
 
 
-@pytest.mark.parametrize("damage", ["flipped", "cut", "too long", "other index", "other digest"])
-def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot: SnapshotFile, damage: str) -> None:
+@pytest.mark.parametrize("damage", ["flipped", "cut", "too long", "other index"])
+def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot: SentSnapshot, damage: str) -> None:
     """A snapshot that arrives damaged, short, long or under another name is deleted, and the state stays as it was."""
     receiver = Replica(home, 2).bootstrap()
     before = home.names(2)
@@ -42,9 +43,8 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot
     flipped = sound[:-20] + bytes([sound[-20] ^ 1]) + sound[-19:]
     stream = {"flipped": flipped, "cut": sound[:-1], "too long": sound + b"x"}.get(damage, sound)
     meta = SnapshotMeta(Index(7), Term(1), CONFIGURATION) if damage == "other index" else FIRST
-    digest = bytes(16) if damage == "other digest" else snapshot.digest
 
-    incoming = receiver.store.state_copies.begin_incoming(meta, size=len(sound), digest=digest)
+    incoming = receiver.store.state_copies.begin_incoming(meta, size=len(sound))
     if damage == "too long":
         with pytest.raises(Corruption):
             incoming.add(stream)
@@ -55,7 +55,7 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot
     assert (FIRST, before) == (receiver.store.newest(), home.names(2))
 
 
-def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SnapshotFile, tmp_path: Path) -> None:
+def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SentSnapshot, tmp_path: Path) -> None:
     """A snapshot of another storage engine is refused without being opened, and the error names both formats."""
     result = blank(Home.lmdb(tmp_path)).receive(snapshot)
 
@@ -63,10 +63,10 @@ def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SnapshotF
     assert "'simulated pages', and not 'lmdb 0.9" in result.message
 
 
-def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot: SnapshotFile) -> None:
+def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot: SentSnapshot) -> None:
     """Abandoning a snapshot that is already being verified has no effect, and it accepts no more data."""
     stream = b"".join(chunks_of(snapshot))
-    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream))
     incoming.add(stream)
     results: list[SnapshotFile | RaftCacheError] = []
     incoming.finish(results.append)
@@ -77,10 +77,10 @@ def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot
     assert FIRST == finished(results[0]).meta
 
 
-def test_second_incoming_snapshot_replaces_the_first(home: Home, snapshot: SnapshotFile) -> None:
+def test_second_incoming_snapshot_replaces_the_first(home: Home, snapshot: SentSnapshot) -> None:
     """A second incoming snapshot replaces an unfinished first one, whose further chunks are refused."""
     receiver = blank(home)
-    first = receiver.store.state_copies.begin_incoming(FIRST, size=1000, digest=b"")
+    first = receiver.store.state_copies.begin_incoming(FIRST, size=1000)
     finished(receiver.receive(snapshot))
 
     with pytest.raises(Unavailable, match="not wanted"):
@@ -91,7 +91,7 @@ def test_second_incoming_snapshot_replaces_the_first(home: Home, snapshot: Snaps
 
 
 def test_snapshot_that_the_receivers_disk_damages_is_refused(
-    home: Home, snapshot: SnapshotFile, monkeypatch: pytest.MonkeyPatch
+    home: Home, snapshot: SentSnapshot, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A snapshot that arrives intact but is damaged by the receiver's disk is refused when it is read back."""
     seal = SnapshotDraft.seal
@@ -116,7 +116,7 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     stream, resumed = b"".join(chunks_of(snapshot)), threading.Event()
 
-    sink = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    sink = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream))
     sink.add(stream[:4000])
     assert not sink.is_behind(resumed.set)
     sink.add(stream[4000:])

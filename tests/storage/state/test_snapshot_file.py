@@ -1,4 +1,4 @@
-"""Headers and digests of snapshots: what was written is read back, and nothing else."""
+"""Headers of snapshots: what was written is read back, and nothing else."""
 
 from itertools import pairwise
 
@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Term
 from raftcache.storage.fs.mirrored import seal
-from raftcache.storage.state.digest import DIGEST_BLOCK_BYTES, BlockDigest
 from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import HEADER_BYTES_MAX, HEADER_LENGTH, SnapshotStreamParser
 from tests.framework.properties import scaled
@@ -21,12 +20,6 @@ def stream_of(data: bytes) -> bytes:
     return HEADER_LENGTH.pack(len(seal(HEADER))) + seal(HEADER) + data
 
 
-def digest_of(data: bytes) -> bytes:
-    digest = BlockDigest()
-    digest.update(data)
-    return digest.digest()
-
-
 def test_header_with_any_flipped_bit_is_refused() -> None:
     """No single bit of a snapshot's header can change without notice."""
     for place in range(8 * HEADER_LENGTH.size, 8 * len(stream_of(b""))):
@@ -36,37 +29,6 @@ def test_header_with_any_flipped_bit_is_refused() -> None:
         with pytest.raises(Corruption):
             parser.feed(bytes(stream))
             parser.complete()
-
-
-@settings(max_examples=scaled(30))
-@given(
-    size=st.integers(1, 3 * DIGEST_BLOCK_BYTES),
-    cuts=st.lists(st.floats(0, 1), max_size=5),
-    position=st.floats(0, 1, exclude_max=True),
-    bit=st.integers(0, 7),
-)
-def test_digest_depends_on_every_bit_and_on_no_chunking(
-    size: int, cuts: list[float], position: float, bit: int
-) -> None:
-    """The same bytes in other pieces have the same digest; a flipped bit or a cut gives another."""
-    data = bytearray(b"0123456789abcdef" * (size // 16 + 1))[:size]
-    expected = digest_of(bytes(data))
-    pieces = BlockDigest()
-    bounds = sorted({0, size, *(int(cut * size) for cut in cuts)})
-    for lo, hi in pairwise(bounds):
-        pieces.update(memoryview(data)[lo:hi])
-
-    assert pieces.digest() == expected
-    assert digest_of(bytes(data[:-1])) != expected
-    data[int(position * size)] ^= 1 << bit
-    assert digest_of(bytes(data)) != expected
-
-
-def test_digest_tells_swapped_blocks_apart() -> None:
-    """Swapping two blocks of a file changes its digest."""
-    first, second = b"a" * DIGEST_BLOCK_BYTES, b"b" * DIGEST_BLOCK_BYTES
-
-    assert digest_of(first + second) != digest_of(second + first)
 
 
 @settings(max_examples=scaled(50))
@@ -99,11 +61,10 @@ def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
         parser.feed(b"d")
 
 
-def test_header_and_digest_are_stable() -> None:
-    """The encodings of header and digest match golden values, so the format on disk cannot change by accident."""
+def test_header_is_stable() -> None:
+    """The encoding of the header matches a golden value, so the format on disk cannot change by accident."""
     golden = (
         b'{"format": "f", "root": "cm9vdA==", "index": 7, "term": 2, "configuration": "bWVtYmVycw==", '
         b'"record_count": 5, "state_hash": "63", "crc32c": '
     )
     assert seal(HEADER).startswith(golden)
-    assert digest_of(b"raftcache").hex() == "32505e1806c6eb2eef297053d34ee5ff"

@@ -1,7 +1,6 @@
 """The life cycle of a replica's state, the same over LMDB and in the simulator."""
 
 import errno
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,9 +12,10 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.storage.fs.disk import Disk, OsDisk, read_file, remove_tree, write_file_atomically
+from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.state.manifest import manifest_paths
 from raftcache.storage.state.snapshot_file import SnapshotFile
-from tests.framework.storage.state_driver import FIRST, Home, Replica, blank, chunks_of, finished
+from tests.framework.storage.state_driver import FIRST, Home, Replica, blank, finished
 
 MANIFESTS = ["checkpoint.json", "checkpoint.json.mirror"]
 VALUE = b"precious value"
@@ -169,28 +169,28 @@ def test_own_checkpoint_does_not_undo_an_installed_snapshot(home: Home, replica:
     assert (replica.meta, 2) == (receiver.store.newest(), receiver.reopen())
 
 
-def test_snapshot_that_is_read_slowly_retains_nothing(home: Home, replica: Replica) -> None:
-    """While a follower takes its time over a snapshot, the file does not grow, and the snapshot stays intact."""
-    snapshot = replica.snapshot()
-    reader = snapshot.reader()
-    head, sizes = reader.chunk(), []
-    for _ in range(20):
+def test_snapshot_takes_no_disk_space_and_retains_its_pages_until_it_is_closed(home: Home, replica: Replica) -> None:
+    """A snapshot that is read after many writes and checkpoints is unchanged, and afterwards the file stops growing."""
+    names, content = home.names(1), read_file(home.disk, replica.store.data_path)
+    expected, reader, sizes = replica.snapshot(), replica.store.open_snapshot(), []
+    assert (names, content) == (home.names(1), read_file(home.disk, replica.store.data_path))
+    for number in range(16):
         rewrite(replica, 3)
         replica.checkpoint()
         sizes.append(len(read_file(home.disk, replica.store.data_path)))
+        if number == 5:
+            assert expected.data == b"".join(iter(reader.chunk, b""))
+            reusable, retained = replica.store.reusable_bytes(), replica.store.state_copies.retained_by(reader)
+            reader.close()
+            assert reusable < reusable + retained == replica.store.reusable_bytes()
 
-    assert sizes[-1] <= 1.2 * sizes[3]
-    assert chunks_of(snapshot) == [head, *iter(reader.chunk, b"")]
-    reader.close()
-    receiver = blank(home)
-    receiver.install(snapshot)
-    assert VALUE == receiver.get(b"a")
+    assert sizes[-1] <= 1.1 * sizes[5]
 
 
 def test_snapshot_keeps_its_checkpoint_while_it_is_copied(home: Home, replica: Replica) -> None:
     """A snapshot holds the checkpoint at which it was begun, although newer ones replace that during the copy."""
     results: list[SnapshotFile | RaftCacheError] = []
-    replica.store.begin_snapshot(results.append)
+    replica.store.begin_compact_copy(results.append)
     for _ in range(3):
         rewrite(replica, 3)
         replica.store.checkpoint_now()
@@ -199,29 +199,23 @@ def test_snapshot_keeps_its_checkpoint_while_it_is_copied(home: Home, replica: R
     assert 2 == finished(results[0]).meta.index
 
 
-def test_snapshot_that_was_sent_is_held_open_no_longer(tmp_path: Path) -> None:
-    """Closing a snapshot's reader closes its file."""
-    replica = Replica(Home.lmdb(tmp_path)).bootstrap()
-    snapshot, held = replica.snapshot(), len(os.listdir("/proc/self/fd"))
-    reader = snapshot.reader()
-    assert held < len(os.listdir("/proc/self/fd"))
-    reader.close()
-    assert held == len(os.listdir("/proc/self/fd"))
-    replica.store.close()
+def test_stream_of_a_closed_state_fails_without_reporting_damage(replica: Replica) -> None:
+    """Closing the store ends its streams, whose pages are no longer retained."""
+    snapshot, backup = replica.store.open_snapshot(), replica.store.state_copies.open_backup()
+    replica.reopen()
+    for read in (snapshot.read_file, partial(backup.read, 0), partial(backup.read, 5)):
+        with pytest.raises(Unavailable, match="closed or replaced"):
+            read()
 
 
 def test_damaged_checkpoint_is_not_sent(home: Home, replica: Replica) -> None:
-    """Damage to a running replica's checkpoint, or later to the copy, is reported before a follower gets it."""
-    snapshot = replica.snapshot()
+    """Damage to a running replica's checkpoint is reported before a follower gets it."""
     flip(home, replica.store.data_path, VALUE)
-    flip(home, f"{snapshot.directory}/data.mdb", VALUE)
 
-    assert isinstance(home.loop.result_of(replica.store.begin_snapshot), Corruption)
+    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), Corruption)
     assert isinstance(home.loop.result_of(replica.store.begin_verification), Corruption)
-    reader = snapshot.reader()
-    with pytest.raises(Corruption, match="has changed"):
-        list(iter(reader.chunk, b""))
-    reader.close()
+    with pytest.raises(Corruption):
+        replica.snapshot()
 
 
 def test_state_is_refused_even_on_a_full_disk(home: Home, replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,7 +295,7 @@ def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home, repl
     """A caller that waits for a checkpoint hears of it exactly once, also if the state was closed meanwhile."""
     replica.put(b"b", b"1")
     results = replica.begin_checkpoint()
-    incoming = replica.store.state_copies.begin_incoming(replica.meta, size=10, digest=b"")
+    incoming = replica.store.state_copies.begin_incoming(replica.meta, size=10)
     replica.store.close()
     home.loop.drain()
 
@@ -334,7 +328,7 @@ def test_old_database_is_removed_beside_the_loop(tmp_path: Path, monkeypatch: py
 def test_destroyed_replica_leaves_no_files(home: Home, replica: Replica) -> None:
     """Nothing of a removed replica stays on the disk, whatever was in progress."""
     replica.begin_checkpoint()
-    replica.store.state_copies.begin_incoming(FIRST, size=10, digest=b"")
+    replica.store.state_copies.begin_incoming(FIRST, size=10)
     replica.store.destroy()
     home.loop.run_until(lambda: home.disk.listdir(f"{home.root}/replicas") == [])
     replica.store.destroy()
@@ -378,9 +372,10 @@ def test_intact_copy_of_another_state_is_not_sent(home: Home, replica: Replica) 
     """Valid checksums are not enough: a snapshot must hold the state that its checkpoint describes."""
     store = replica.store
     other = msgspec.structs.replace(store._require_manifest().checkpoint, state_hash="0" * 32)
-    begin = partial(store.state_copies.begin_snapshot, other, store._retained, uses_reserve=False)
+    reader = store.state_copies.open_snapshot(other, store._retained, 0)
 
-    assert isinstance(home.loop.result_of(begin), Corruption)
+    with pytest.raises(Corruption, match="instead of"):
+        list(iter(reader.chunk, b""))
 
 
 def test_the_named_one_of_two_received_snapshots_is_installed(home: Home, replica: Replica) -> None:
@@ -399,6 +394,8 @@ def test_copy_for_a_backup_has_the_records_that_were_not_committed_yet(home: Hom
     """A flush of the state machine leaves its records in an open transaction of the database."""
     replica.put(b"b", b"the latest write")
     replica.machine.flush()
-    with closing(home.loop.result_of(replica.store.state_copies.begin_backup_copy)) as copy:
-        copy._file.seek(0)
-        assert b"the latest write" in copy._file.read()
+    with (
+        closing(replica.store.state_copies.open_backup()) as copy,
+        closing(CommitReader(replica.store.data_path, copy._retained.root)) as reader,
+    ):
+        assert any(b"the latest write" in record for _, record in reader.scan(b"", None))

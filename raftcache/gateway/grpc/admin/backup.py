@@ -28,18 +28,16 @@ class BackupService:
         or 0 if the copy is not ready and the caller must repeat the call.
         """
         of = request.of
-        copy, age_ms = await self._admin.backups.make_backup_copy(
-            of.backup, ShardId(of.shard), NodeId(of.node), bytes_per_second=request.bytes_per_second
-        )
+        copy, age_ms = await self._admin.backups.make_backup_copy(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)
 
     async def read_copy(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
         """Returns the next bytes, with their CRC-32C, of the copy of a shard that a node has made for a backup."""
         of = request.of
-        data = await self._admin.backups.read(
+        data, slows_writes = await self._admin.backups.read(
             of.backup, ShardId(of.shard), NodeId(of.node), copy=request.copy, offset=request.offset
         )
-        return admin_pb2.ReadCopyResponse(data=data, crc32c=crc32c(data))
+        return admin_pb2.ReadCopyResponse(data=data, crc32c=crc32c(data), slows_writes=slows_writes)
 
     async def release_copy(self, request: admin_pb2.ReleaseCopyRequest) -> admin_pb2.ReleaseCopyResponse:
         """Deletes the copy of a shard that a node has made for a backup, because the backup no longer needs it."""

@@ -2,12 +2,11 @@
 
 Rules of this file:
 - the command blocks, so it has a thread. Either that thread runs or the world's, never both, so a seed replays;
-- only what touches the outside is replaced: gRPC, asyncio, clocks, random ids, and the process that reads LMDB files.
+- only what touches the outside is replaced: gRPC, asyncio, clocks and random ids.
 
 Caveat: the command reads from one node after the other, and not in parallel.
 """
 
-import random
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import nullcontext
@@ -29,10 +28,6 @@ from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.node import Node
 from raftcache.storage.backup.archive import BackupArchive
-from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.backup.stream import pack
-from tests.framework.fakes.disk import SimulatedDisk
-from tests.framework.fakes.state import read_commit
 from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Step, Steps
 from tests.simulation.world.nodes import SimulatedClock
@@ -40,8 +35,6 @@ from tests.simulation.world.nodes import SimulatedClock
 TARGET = Target((), "the simulator", timeout=2.0)
 ATTEMPTS_MAX = 3
 ATTEMPT_MS = 1_000
-READ_BYTES = 2_000
-"""The most bytes in one read of a copy, so that even a small shard takes several."""
 METHODS = {
     "CopyShard": BackupService.copy_shard,
     "ReadCopy": BackupService.read_copy,
@@ -66,7 +59,6 @@ class SimulatedSave:
             "cli.backup.save.time": SimpleNamespace(sleep=self._sleep),
             "cli.backup.save.note": _ignore,
             "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
-            "storage.state.state_copies.BackupCopy": _MemoryCopy,
         }.items():
             self._world.cleanup.enter_context(patch(f"raftcache.{name}", replacement))
         self._thread = self._world.cleanup.enter_context(ThreadPoolExecutor(1, "backup save"))
@@ -126,25 +118,6 @@ class SimulatedSave:
             return cluster_message(cluster_info(metadata, statuses))
         service = BackupService(ClusterAdmin(node), SimpleNamespace(always_enabled=False))
         return await METHODS[name](service, request)
-
-
-class _MemoryCopy(BackupCopy):
-    """A node's copy of a simulated database for a backup. It needs no real file and no child process."""
-
-    def __init__(self, directory: str) -> None:
-        self._disk = SimulatedDisk(random.Random(0))
-        self._pages = self._disk.open("/copy", create=True)
-        self._stream = b""
-
-    def append(self, block: bytes) -> None:
-        self._pages.pwrite(block, self._pages.size())
-
-    def read(self, offset: int) -> bytes:
-        self._stream = self._stream or b"".join(pack(read_commit(self._disk, "/copy", None)[1]))
-        return self._stream[offset : offset + READ_BYTES]
-
-    def close(self) -> None:
-        pass
 
 
 def _run_in_turn(tasks: Iterable[Callable[[], None]], *, threads: int) -> None:

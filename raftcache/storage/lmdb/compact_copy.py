@@ -1,0 +1,68 @@
+"""Builds an LMDB file without free pages from the pages that a scan of one commit reads, front to back.
+
+The pages keep their content and get new numbers. A page is written after those that it points to, so the root is the
+last one, and the meta pages are known at the start. LMDB's own compacting copy has the same layout, but waits for the
+disk at each page, and crashes on a damaged one.
+"""
+
+import sys
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.errors import Corruption
+from raftcache.storage.lmdb.pages import LARGE_VALUE, NODE, NODE_BYTES, OVERFLOW_HEADER, MetaPage, meta_page_of
+
+PIECE_BYTES: Final = 256 << 10
+
+
+class CompactCopy:
+    """Takes the pages of `CommitReader.on_page`, and passes the new file to `write` in pieces."""
+
+    def __init__(self, meta: MetaPage, write: Callable[[bytes], None]) -> None:
+        self._meta = compact = meta.compacted()
+        self._write = write
+        self._piece = [meta_page_of(compact, 0), meta_page_of(compact, 1)]
+        self._page_count = len(self._piece)
+        self._waiting: list[deque[tuple[bytearray, list[int]]]] = [deque() for _ in range(meta.records.depth + 1)]
+        """The unwritten pages of each level, each with its nodes that lack a new page number, last first."""
+
+    def add(self, level: int, page: bytes, offsets: list[int]) -> None:
+        """Takes the next page of `level`. Raises: `Corruption` if there are more than the meta page states."""
+        nodes = offsets if level > 1 else [at for at in offsets if NODE.unpack_from(page, at)[1] == LARGE_VALUE]
+        self._waiting[level].append((bytearray(page), nodes[::-1]))
+        self._write_finished(level)
+
+    def flush(self) -> None:
+        """Writes the pending piece. The file lacks its root until the caller does this, after the scan."""
+        self._write(b"".join(self._piece))
+        self._piece = []
+
+    def _write_finished(self, level: int) -> None:
+        """Writes the first pages of `level` whose nodes are all renumbered, and points their parents to them."""
+        waiting, size = self._waiting[level], self._meta.page_bytes
+        while waiting and not waiting[0][1]:
+            page, number = waiting.popleft()[0], self._page_count
+            page[:8] = number.to_bytes(8, sys.byteorder)
+            count: int = 1 if level else OVERFLOW_HEADER.unpack_from(page)[3]
+            self._page_count += count
+            if self._page_count > self._meta.page_count:
+                raise Corruption("the tree has more pages than its meta page states")
+            for lo in range(0, count * size, size):
+                if len(self._piece) * size >= PIECE_BYTES:
+                    self.flush()
+                self._piece.append(bytes(page[lo : lo + size]).ljust(size, b"\0"))
+            if level < self._meta.records.depth:
+                self._point_to(number, level + 1)
+                self._write_finished(level + 1)
+
+    def _point_to(self, number: int, level: int) -> None:
+        """Stores the page `number` in the first node of `level` that lacks one."""
+        page, nodes = self._waiting[level][0]
+        at = nodes.pop()
+        key_bytes: int = NODE.unpack_from(page, at)[2]
+        if level > 1:
+            NODE.pack_into(page, at, number & 0xFFFFFFFF, number >> 32, key_bytes)
+        else:
+            start = at + NODE_BYTES + key_bytes
+            page[start : start + 8] = number.to_bytes(8, sys.byteorder)

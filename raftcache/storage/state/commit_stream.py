@@ -1,0 +1,119 @@
+"""Reads a retained commit of a replica's database as a snapshot or as a backup stream, without a copy on disk.
+
+Rules of this file:
+- The commit is verified while it is read, and the stream of a damaged one never reaches its end.
+- The database reuses no page that is replaced while a stream is open. `shard/state/write_pacer.py` bounds that.
+- Closing a stream never waits for the disk.
+"""
+
+from collections.abc import Callable
+
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.storage.fs.mirrored import seal
+from raftcache.storage.state.engine import RetainedCommit
+from raftcache.storage.state.manifest import Checkpoint
+from raftcache.storage.state.snapshot_file import HEADER_LENGTH
+
+POLL_MS = 50
+"""How often a thread that waits for a chunk checks whether the stream was closed."""
+STUCK_MS = 30_000
+"""After this time without a byte from the disk, a stream fails. A snapshot's receiver waits no longer either."""
+
+
+class CommitStream:
+    """Holds one reference to a retained commit, and tracks how much of it was read."""
+
+    def __init__(self, retained: RetainedCommit, checkpoint: Checkpoint | None) -> None:
+        """`checkpoint` is the state that a snapshot must hold, or None for a backup."""
+        self.state_bytes = retained.copy_bytes()
+        """The size of the commit's pages."""
+        self.read_bytes = 0
+        """About how many of `state_bytes` were read so far."""
+        self.is_complete = False
+        """Whether the whole commit was read, and is intact."""
+        self.error: RaftCacheError | None = None
+        """Why the stream cannot be completed, or None. `Corruption` means that the database is damaged."""
+        self.is_open = True
+        self._retained = retained
+        self._expected = checkpoint
+        self._export = retained.export(0 if checkpoint is None else None)
+
+    def close(self, reason: str = "the replica's state was closed or replaced") -> None:
+        """Releases the commit, on the event loop. Further reads from the commit fail with `reason`."""
+        if self.is_open:
+            self.is_open = False
+            if not self.is_complete:
+                self.error = self.error or Unavailable(reason)
+            self._export.close()
+            self._retained.release()
+
+    def _read(self, timeout_ms: int) -> bytes:
+        """Returns the next bytes, or none if they are not ready or the stream is complete. Raises: `error`."""
+        data = b""
+        if self.error is None and not self.is_complete:
+            try:
+                piece = self._export.read(timeout_ms)
+                if piece.verified is not None and self._expected is not None:
+                    self._expected.check_same_state(piece.verified)
+                data, self.is_complete = piece.data, piece.verified is not None
+                self.read_bytes += piece.read_bytes
+            except RaftCacheError as error:
+                # After `close` the commit's pages may be overwritten, which is no damage.
+                self.error = self.error or error
+            except OSError as error:
+                self.error = self.error or Unavailable(f"the state cannot be read: {error}")
+        if self.error is not None:
+            raise self.error
+        return data
+
+
+class SnapshotReader(CommitStream):
+    """Reads a checkpoint as the chunks of a snapshot. Reading blocks, so one thread at a time does it."""
+
+    def __init__(self, retained: RetainedCommit, checkpoint: Checkpoint) -> None:
+        super().__init__(retained, checkpoint)
+        header = seal(checkpoint)
+        self._head = HEADER_LENGTH.pack(len(header)) + header
+        self.meta = checkpoint.meta
+        self.size = len(self._head) + self.state_bytes
+        """The total bytes of all chunks."""
+
+    def chunk(self) -> bytes:
+        """Returns the header, then the pieces of the file, and no bytes at the end. Raises: `error`."""
+        head, self._head = self._head, b""
+        return head or self.read_file()
+
+    def read_file(self, check: Callable[[], None] = lambda: None) -> bytes:
+        """Like `chunk`, but without the header. It calls `check` while it waits, which may raise to stop it."""
+        for _ in range(STUCK_MS // POLL_MS):
+            check()
+            if (data := self._read(POLL_MS)) or self.is_complete:
+                return data
+        self.error = Unavailable("the disk is stuck, or too slow")
+        raise self.error
+
+
+class BackupReader(CommitStream):
+    """Reads a commit as a backup stream, on the event loop and without waiting."""
+
+    def __init__(self, retained: RetainedCommit) -> None:
+        super().__init__(retained, None)
+        self._offset = 0
+        """The offset of the next byte that the export delivers."""
+        self._last = b""
+        """The bytes before `_offset`, which a client asks for again if their response was lost."""
+
+    def read(self, offset: int) -> bytes:
+        """Returns the bytes at `offset`, or none if they are not ready yet. An unexpected offset costs a pass over the
+        commit up to there. Raises: `RaftCacheError`.
+        """
+        if self._last and offset == self._offset - len(self._last):
+            return self._last
+        if offset != self._offset:
+            if not self.is_open:
+                raise self.error or Unavailable("the state is no longer retained")
+            self._export.close()
+            self._export, self.is_complete = self._retained.export(offset), False
+        self._last = self._read(0)
+        self._offset = offset + len(self._last)
+        return self._last

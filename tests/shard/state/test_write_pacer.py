@@ -1,0 +1,177 @@
+"""Snapshots and backups under writes that would fill the sender's disk, on nodes in this process."""
+
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from raftcache.errors import PreconditionFailed
+from raftcache.ids import ShardId
+from raftcache.shard.replica.write_gates import PACE_TICKS
+from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest
+from raftcache.shard.state import write_pacer
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.storage.state.commit_stream import SnapshotReader
+from tests.framework.fakes.state import PagedExport
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+
+PIECES = 40
+"""A transfer reads one piece in each tick."""
+ROOM_BYTES = 1 << 20
+CLIENTS = 16
+OTHER_SHARD = ShardId(2)
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PagedExport, "pieces", PIECES)
+    monkeypatch.setattr(write_pacer, "PROGRESS_BYTES", 1)
+
+
+class BusyCluster(InProcessCluster):
+    """Three nodes whose clients overwrite random keys. Unpaced, that takes a tenth of `ROOM_BYTES` in each tick."""
+
+    def __init__(self, shards: int = 1) -> None:
+        super().__init__(3, shards=shards, memtable_bytes=8 << 10, disk_free_bytes_min=ROOM_BYTES // 8)
+        self.leader = self.lead()
+        self.lead(ShardId(shards))
+        self.follower = next(node for node in self if node is not self.leader)
+        self.written = 0
+        self.shard = SHARD
+        self._draw = Random(1)
+        self._waiting: list[PendingRequest] = []
+        self._measure: Callable[[], None] = lambda: None
+        self.load(10)
+
+    def leave_room(self, node: InProcessNode) -> None:
+        """Gives the disk of `node` only `ROOM_BYTES` for the growth of its database and its log."""
+
+        def used() -> int:
+            return node.disk.size_of(node.replica().state.data_path) + node.engine.wal.written_bytes
+
+        size = used() + ROOM_BYTES + self.settings.storage.disk_free_bytes_min
+        self._measure = lambda: setattr(node, "disk_free", size - used())
+        self._measure()
+
+    def room(self, node: InProcessNode) -> int:
+        return node.disk_free - self.settings.storage.disk_free_bytes_min
+
+    def load(self, ticks: int = 1) -> int:
+        """Lets each client write once per tick, and returns the number of finished writes. None may fail."""
+        before = self.written
+        for _ in range(ticks):
+            while len(self._waiting) < CLIENTS:
+                if self.leader.engine.owner(slot_of(key := b"%d" % self._draw.randrange(150))) == self.shard:
+                    self._waiting.append(self.put(self.leader, key, bytes(1000), run=False))
+            self.run()
+            self._measure()
+            self.tick()
+            assert all(each.result.succeeded for each in self._waiting if each.replies)
+            self._waiting = [each for each in self._waiting if not each.replies]
+            self.written += CLIENTS - len(self._waiting)
+        return self.written - before
+
+    def begin_backup(self) -> Callable[[], tuple[bytes, bool]]:
+        """Begins a backup at the follower, and returns the function that reads its next piece."""
+        backups = self.follower.engine.backups
+        while not (copy := backups.on_make(MakeBackupCopyRequest(7, SHARD, 0)).copy):
+            self.run()
+        return lambda: backups.on_read(ReadBackupCopyRequest(7, SHARD, copy, backups.sent_bytes))
+
+    def begin_snapshot(self) -> None:
+        """Makes the leader begin a snapshot for the follower, which waits in `held_snapshots`."""
+        self.away(self.follower)
+        self.load(2)
+        self.leader.engine.checkpointer.begin(self.leader.replica())
+        self.tick(2)
+        self.hold_snapshots = True
+        self.follower.start()
+        self.leave_room(self.leader)
+        self.until(lambda: bool(self.held_snapshots), "a snapshot to be on its way")
+        self.hold_snapshots = False
+
+    def send_under_load(self) -> None:
+        chunk = SnapshotReader.chunk
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(SnapshotReader, "chunk", lambda reader: (self.load(), chunk(reader))[1])
+            self.held_snapshots.pop()()
+
+
+@pytest.fixture
+def nodes() -> BusyCluster:
+    return BusyCluster()
+
+
+def test_backup_from_a_follower_slows_the_leaders_writes(nodes: BusyCluster) -> None:
+    """The backup is read to its end, writes go on all the time, and a good part of the room stays free."""
+    nodes.leave_room(nodes.follower)
+    read = nodes.begin_backup()
+    written = [(read(), nodes.load())[1] for _ in range(PIECES)]
+
+    assert all(any(written[lo : lo + 10]) for lo in range(0, PIECES, 10))
+    assert nodes.room(nodes.follower) > ROOM_BYTES // 3
+    assert "slows writes" in str(nodes.follower.server.status())
+    assert (b"", True) == read()
+
+
+@pytest.mark.slow
+def test_writes_are_not_slowed_on_a_disk_with_room(nodes: BusyCluster) -> None:
+    """Every client finishes a write in every tick."""
+    read = nodes.begin_backup()
+    assert [CLIENTS] * 10 == [(read(), nodes.load())[1] for _ in range(10)]
+    assert [] == nodes.follower.engine.write_pacer.notices()
+
+
+@pytest.mark.slow
+def test_one_snapshot_is_enough_under_load(nodes: BusyCluster) -> None:
+    """The follower catches up at the first attempt, and afterwards writes have their full speed."""
+    nodes.begin_snapshot()
+    nodes.send_under_load()
+    assert nodes.room(nodes.leader) > ROOM_BYTES // 3
+    nodes.tick(PACE_TICKS + 1)
+    assert 2 * CLIENTS == nodes.load(2)
+    nodes.until(nodes.caught_up, "the follower to be level")
+    assert [True] == [event["ok"] for event in nodes.leader.observer.of("snapshot_sent")]
+
+
+@pytest.mark.slow
+def test_writes_to_other_shards_do_not_fill_the_log_that_a_snapshot_keeps() -> None:
+    """All shards of a node share its log."""
+    nodes = BusyCluster(shards=2)
+    nodes.begin_snapshot()
+    nodes.shard, before = OTHER_SHARD, nodes.written
+    nodes.send_under_load()
+    assert nodes.room(nodes.leader) > 2 * ROOM_BYTES // 3
+    assert nodes.written > before + PIECES
+
+
+@pytest.mark.slow
+def test_stalled_backup_client_neither_holds_writes_nor_fills_the_disk(nodes: BusyCluster) -> None:
+    """After a few seconds writes have their full speed, and the backup loses its copy."""
+    nodes.leave_room(nodes.follower)
+    read = nodes.begin_backup()
+    nodes.load(write_pacer.STALL_TICKS + PACE_TICKS + 1)
+    assert 6 * CLIENTS == nodes.load(6)
+    with pytest.raises(PreconditionFailed, match="not read for a while"):
+        read()
+    assert "disk_low" not in nodes.follower.observer.names()
+
+
+@pytest.mark.slow
+def test_stalled_receiver_neither_holds_writes_nor_fills_the_disk(nodes: BusyCluster) -> None:
+    """The commit is released before the transfer times out, and the next snapshot arrives."""
+    nodes.begin_snapshot()
+    nodes.load(write_pacer.STALL_TICKS + PACE_TICKS + 1)
+    assert 6 * CLIENTS == nodes.load(6)
+    assert [] == nodes.leader.replica().state.state_copies.streams
+    assert "disk_low" not in nodes.leader.observer.names()
+    nodes.held_snapshots.pop()()
+    nodes.until(nodes.caught_up, "the follower to be level")
+
+
+@pytest.mark.slow
+def test_limit_ends_with_the_node_that_has_set_it(nodes: BusyCluster) -> None:
+    """A sender that dies while it holds all writes back does so no longer."""
+    nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
+    assert 0 == nodes.load(PACE_TICKS - 1)
+    assert nodes.load(3) >= 2 * CLIENTS
