@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import randrange
 
@@ -16,6 +17,7 @@ from benchmarks.cold.clients import Clients, Failures, load, perform_all
 from benchmarks.cold.dataset import Overwrites
 from benchmarks.cold.program import Record, parser_of, run_program
 from benchmarks.cold.servers import LimitedCluster, Setup
+from benchmarks.run import scratch_directory
 from tests.framework.processes.cluster import Node
 
 CLIENTS = 12
@@ -115,8 +117,8 @@ class Recovery:
             self._record.problems.append("the check has missed a write that was undone on purpose")
 
 
-def run(options: argparse.Namespace, scratch: Path, record: Record) -> None:
-    setup, location = Setup(options.memory_mib << 20, tree=options.tree), scratch / "backups"
+def run(options: argparse.Namespace, scratch: Path, record: Record, *, location: Path) -> None:
+    setup = Setup(options.memory_mib << 20, tree=options.tree)
     writes = Overwrites(dataset.keys_in(options.megabytes * 10**6))
     with contextlib.ExitStack() as stack:
         recovery = Recovery(LimitedCluster(stack, scratch / "three", setup, nodes=3), writes, record)
@@ -141,5 +143,13 @@ def run(options: argparse.Namespace, scratch: Path, record: Record) -> None:
     record.figure("wrong or lost values", sum(len(each.wrong_keys) for each in record.phases), "none, firm")
 
 
+def main() -> int:
+    parser = parser_of(__doc__, memory_mib=512, megabytes=4000, seconds=60)
+    parser.add_argument("--to", type=Path, help="where to save the backup, if not beside the data")
+    options = parser.parse_args()
+    with scratch_directory(options.to or options.directory) as location:
+        return run_program(options, partial(run, location=location.resolve()))
+
+
 if __name__ == "__main__":
-    sys.exit(run_program(parser_of(__doc__, memory_mib=512, megabytes=4000, seconds=60).parse_args(), run))
+    sys.exit(main())
