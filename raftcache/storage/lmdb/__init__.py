@@ -3,6 +3,7 @@
 - `state`: assembles the `StateStore` of a real node from LMDB, threads and a child process.
 - `records`: implements `Records` on an LMDB environment, and retains its commits.
 - `probe`: finds the pages that a lookup needs, and requests those that are not cached.
+- `chunks`: stores a large record in single pages while the free pages are scattered.
 - `pages`: reads and checks one commit of an LMDB file without LMDB, so that damage cannot crash the reader.
 - `damaged_file`: reads whatever is left of the records in a damaged LMDB file, for `raftcache debug recover`.
 - `open_envs`: closes idle environments to save file descriptors.

@@ -6,12 +6,21 @@ disk at each page, and crashes on a damaged one.
 """
 
 import sys
+from array import array
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import Corruption
-from raftcache.storage.lmdb.pages import LARGE_VALUE, NODE, NODE_BYTES, OVERFLOW_HEADER, MetaPage, meta_page_of
+from raftcache.storage.lmdb.pages import (
+    CHUNK_LEVEL,
+    LARGE_VALUE,
+    NODE,
+    NODE_BYTES,
+    OVERFLOW_HEADER,
+    MetaPage,
+    meta_page_of,
+)
 
 PIECE_BYTES: Final = 256 << 10
 
@@ -26,9 +35,15 @@ class CompactCopy:
         self._page_count = len(self._piece)
         self._waiting: list[deque[tuple[bytearray, list[int]]]] = [deque() for _ in range(meta.records.depth + 1)]
         """The unwritten pages of each level, each with its nodes that lack a new page number, last first."""
+        self._chunk_numbers = array("Q", [0]) * meta.page_count
+        """The new number of each chunk's overflow page, by its old one. Such a page is written before its turn."""
 
     def add(self, level: int, page: bytes, offsets: list[int]) -> None:
         """Takes the next page of `level`. Raises: `Corruption` if there are more than the meta page states."""
+        if level == CHUNK_LEVEL:
+            self._chunk_numbers[OVERFLOW_HEADER.unpack_from(page)[0]] = self._append(bytearray(page), level)
+            self._write_finished(1)
+            return
         nodes = offsets if level > 1 else [at for at in offsets if NODE.unpack_from(page, at)[1] == LARGE_VALUE]
         self._waiting[level].append((bytearray(page), nodes[::-1]))
         self._write_finished(level)
@@ -40,21 +55,38 @@ class CompactCopy:
 
     def _write_finished(self, level: int) -> None:
         """Writes the first pages of `level` whose nodes are all renumbered, and points their parents to them."""
-        waiting, size = self._waiting[level], self._meta.page_bytes
-        while waiting and not waiting[0][1]:
-            page, number = waiting.popleft()[0], self._page_count
-            page[:8] = number.to_bytes(8, sys.byteorder)
-            count: int = 1 if level else OVERFLOW_HEADER.unpack_from(page)[3]
-            self._page_count += count
-            if self._page_count > self._meta.page_count:
-                raise Corruption("the tree has more pages than its meta page states")
-            for lo in range(0, count * size, size):
-                if len(self._piece) * size >= PIECE_BYTES:
-                    self.flush()
-                self._piece.append(bytes(page[lo : lo + size]).ljust(size, b"\0"))
-            if level < self._meta.records.depth:
-                self._point_to(number, level + 1)
-                self._write_finished(level + 1)
+        waiting = self._waiting[level]
+        while waiting:
+            page, nodes = waiting[0]
+            if not nodes:
+                number = self._append(waiting.popleft()[0], level)
+                if level < self._meta.records.depth:
+                    self._point_to(number, level + 1)
+                    self._write_finished(level + 1)
+            elif level == 1 and (number := self._written_chunk(page, nodes[-1])):
+                self._point_to(number, level)
+            else:
+                return
+
+    def _append(self, page: bytearray, level: int) -> int:
+        """Writes a page or a large value, and returns its new number."""
+        number, size = self._page_count, self._meta.page_bytes
+        page[:8] = number.to_bytes(8, sys.byteorder)
+        count: int = 1 if level > 0 else OVERFLOW_HEADER.unpack_from(page)[3]
+        self._page_count += count
+        if self._page_count > self._meta.page_count:
+            raise Corruption("the tree has more pages than its meta page states")
+        for lo in range(0, count * size, size):
+            if len(self._piece) * size >= PIECE_BYTES:
+                self.flush()
+            self._piece.append(bytes(page[lo : lo + size]).ljust(size, b"\0"))
+        return number
+
+    def _written_chunk(self, leaf: bytearray, at: int) -> int:
+        """Returns the new number of the chunk that the node `at` points to, or 0 if no such chunk was written."""
+        start: int = at + NODE_BYTES + NODE.unpack_from(leaf, at)[2]
+        old = int.from_bytes(leaf[start : start + 8], sys.byteorder)
+        return self._chunk_numbers[old] if old < len(self._chunk_numbers) else 0
 
     def _point_to(self, number: int, level: int) -> None:
         """Stores the page `number` in the first node of `level` that lacks one."""

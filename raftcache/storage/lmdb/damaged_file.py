@@ -14,12 +14,14 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 
 from raftcache.errors import Corruption
-from raftcache.statemachine.model.layout import HASH_BYTES, RECORD_KEY_BYTES_MAX, is_sealed
+from raftcache.statemachine.model.layout import RECORD_KEY_BYTES_MAX, is_sealed
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
+from raftcache.storage.lmdb.chunks import CHUNKS, STUB_BYTES, join_chunks, key_of_chunk
 from raftcache.storage.lmdb.pages import (
     BRANCH,
     DEPTH_MAX,
@@ -126,7 +128,7 @@ class DamagedFile:
                 if None in records:
                     # The list of offsets cannot be trusted. A node may begin at any even offset.
                     records = [self._record(page, offset) for offset in range(HEADER_BYTES, len(page), 2)]
-                yield from filter(None, records)
+                yield from filter(None, _without_chunks(records))
 
     def roots_with(self, key: bytes) -> Iterator[tuple[TreeRoot, bytes]]:
         """Tries each page as the root of a tree, and yields `(root, record)` if `key` has an intact record there."""
@@ -184,14 +186,14 @@ class DamagedFile:
         keys = [record[0] for record in records if record]
         if not offsets or any(left >= right for left, right in pairwise(keys)):
             return [None]
-        return records if _is_complete(page, offsets) else [*records, None]
+        return _without_chunks(records if _is_complete(page, offsets) else [*records, None])
 
     def _record(self, page: bytes, offset: int) -> Record | None:
-        """Returns the record at `offset` of the leaf `page`, or None if there is no intact record."""
+        """Returns the record or chunk at `offset` of the leaf `page`, or None if there is no intact one."""
         if offset + NODE_BYTES > len(page):
             return None
         size, flags, key_bytes = NODE.unpack_from(page, offset)
-        if flags not in (0, LARGE_VALUE) or not 0 < key_bytes <= RECORD_KEY_BYTES_MAX or size <= HASH_BYTES:
+        if flags not in (0, LARGE_VALUE) or not 0 < key_bytes <= RECORD_KEY_BYTES_MAX or size < STUB_BYTES:
             return None
         start = offset + NODE_BYTES + key_bytes
         key, value = page[offset + NODE_BYTES : start], page[start : start + size]
@@ -199,7 +201,30 @@ class DamagedFile:
             (first,) = struct.unpack("=Q", page[start : start + 8].ljust(8, b"\0"))
             position = first * self._page_bytes + HEADER_BYTES
             value = self._read(position, size) if position + size <= self._size else b""
-        return (key, value) if len(value) == size and is_sealed(key, value) else None
+        if len(value) != size:
+            return None
+        if size == STUB_BYTES and not key.startswith(CHUNKS):
+            value = self._join(key, value)
+        return (key, value) if is_sealed(key, value) else None
+
+    def _join(self, key: bytes, stub: bytes) -> bytes:
+        """Returns the record that the `stub` under `key` stands for, up to its first lost chunk."""
+        chunks: list[bytes] = []
+        while place := self._chunk_places.get(key_of_chunk(key, stub, len(chunks))):
+            chunk = self._record(self._page(place[0]), place[1])
+            chunks.append(chunk[1] if chunk else b"")
+        return join_chunks(stub, chunks)
+
+    @cached_property
+    def _chunk_places(self) -> dict[bytes, tuple[int, int]]:
+        """The page number and the offset of each intact chunk that any leaf lists, by its key."""
+        places = {}
+        for number in range(self._page_count):
+            page = self._page(number)
+            for offset in _offsets(number, page, LEAF):
+                if page.startswith(CHUNKS, offset + NODE_BYTES) and (chunk := self._record(page, offset)):
+                    places[chunk[0]] = number, offset
+        return places
 
     def _pages_in_place(self, page_bytes: int) -> int:
         """Scores `page_bytes` as a guess of the page size: returns how many of the file's first pages would then begin
@@ -217,6 +242,10 @@ class DamagedFile:
             with suppress(OSError):
                 return os.pread(self._descriptor, size, position)
         return b""
+
+
+def _without_chunks(records: list[Record | None]) -> list[Record | None]:
+    return [record for record in records if record is None or not record[0].startswith(CHUNKS)]
 
 
 def _offsets(number: int, page: bytes, kind: int) -> tuple[int, ...]:

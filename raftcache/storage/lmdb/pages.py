@@ -29,6 +29,7 @@ from typing import Final
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
+from raftcache.storage.lmdb.chunks import CHUNKS, STUB_BYTES, chunk_range, join_chunks
 
 FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
 """The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
@@ -65,6 +66,8 @@ BATCH_READS: Final = 32
 """The most pages of one level, or large values, that a scan requests from the disk at once. It requests one batch while
 it reads the one before. More would delay the syncs of the log on a disk that limits the requests per second.
 """
+BATCH_JOINS: Final = 8
+"""The most records whose chunks a scan requests at once. Most have only a few."""
 BATCH_BYTES: Final = 512 << 10
 """A batch of records ends at this size. That bounds a scan's memory, and the page cache that it needs."""
 REQUEST_BYTES: Final = 128 << 10
@@ -162,6 +165,8 @@ def restore_root(descriptor: int, root: bytes) -> None:
 
 OnPage = Callable[[int, bytes, list[int]], None]
 """Receives a page's level, its bytes and its nodes' offsets. Level 0 is a large value with the header of its pages."""
+CHUNK_LEVEL: Final = -1
+"""The level of a chunk's overflow page. It arrives when its record is read, before or after its leaf."""
 
 
 class _PageTally:
@@ -264,14 +269,46 @@ class CommitReader:
         """
         tally = _PageTally(self.meta.page_count, self.on_page) if not lo and hi is None else None
         for records in self._leaves(self.meta.records, lo, hi, tally):
-            for record in records:  # noqa: UP028 - compiled, `yield from` is slower
-                yield record
+            joined = self._join([record for record in records if len(record[1]) == STUB_BYTES], tally)
+            for record in records:
+                if not record[0].startswith(CHUNKS):
+                    yield (record[0], next(joined)) if len(record[1]) == STUB_BYTES else record
         if tally is not None:
             tally.check_totals(self.meta.records)
             tally.on_page = None
             self._read_free_list(tally)
             if (lost := tally.seen.find(0)) >= 0:
                 raise Corruption(f"page {lost} is neither used nor on the free list")
+
+    def _join(self, stubs: list[tuple[bytes, bytes]], tally: _PageTally | None) -> Iterator[bytes]:
+        """Yields the record of each `(key, stub)`. The chunks of several are requested from the disk together."""
+        for at in range(0, len(stubs), BATCH_JOINS):
+            begun = []
+            for key, stub in stubs[at : at + BATCH_JOINS]:
+                lo, hi = chunk_range(key)
+                batches = self._leaves(self.meta.records, lo, hi, tally, joins=True)
+                begun.append((stub, next(batches), batches))
+            for stub, first, rest in begun:
+                yield join_chunks(stub, [chunk for batch in (first, *rest) for _, chunk in batch])
+
+    def reusable_runs(self, commit: int, pages_max: int) -> list[int]:
+        """Returns the lengths of the runs of adjacent pages that LMDB reuses first while the commit with the id `commit`
+        is retained. They add up to at most `pages_max`.
+        """
+        lengths: list[int] = []
+        left, following, length = pages_max, 0, 0
+        for records in self._leaves(self.meta.free_list, b"", commit.to_bytes(8, "big"), None):
+            for _, value in records:
+                numbers: list[int] = array("Q", value[: len(value) // 8 * 8])[:0:-1][:left].tolist()
+                for number in numbers:
+                    if number != following and length:
+                        lengths.append(length)
+                        length = 0
+                    following, length = number + 1, length + 1
+                left -= len(numbers)
+            if not left:
+                break
+        return [*lengths, length]
 
     def pages_freed_after(self, commit: int) -> int:
         """Returns the number of pages freed since the commit whose id is `commit`. That commit must be retained, or
@@ -304,16 +341,17 @@ class CommitReader:
         tally.check_totals(self.meta.free_list)
 
     def _leaves(
-        self, tree: BTree, lo: bytes, hi: bytes | None, tally: _PageTally | None
+        self, tree: BTree, lo: bytes, hi: bytes | None, tally: _PageTally | None, *, joins: bool = False
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yields the records of `tree` with keys in `[lo, hi)` in lists, ascending.
 
-        Each page is counted in `tally`, if there is one.
+        Each page is counted in `tally`, if there is one. So that the overflow pages of chunks are read once, only the
+        scan that `joins` them reads and counts them, and it counts nothing else.
         """
         requested, batch = _RecordBatch(), _RecordBatch()
-        for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, tally)):
+        for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, None if joins else tally)):
             page, offsets, keys = self._read_nodes(tree, number, 1, first, end)
-            if tally is not None:
+            if tally is not None and not joins:
                 tally.mark(number, 1)
                 tally.leaf_pages += 1
                 tally.entries += len(keys)
@@ -325,7 +363,8 @@ class CommitReader:
                 if flags == 0 and start + size <= len(page):
                     value = page[start : start + size]
                 elif flags == LARGE_VALUE and start + 8 <= len(page):
-                    batch.large.append((_u64(page, start), size, len(batch.records)))
+                    if joins or not keys[at].startswith(CHUNKS):
+                        batch.large.append((_u64(page, start), size, len(batch.records)))
                 else:
                     raise Corruption(f"a node of page {number} is damaged")
                 batch.records.append((keys[at], value))
@@ -443,7 +482,7 @@ class CommitReader:
                 tally.mark(first, count)
                 tally.overflow_pages += count
                 if tally.on_page is not None:
-                    tally.on_page(0, header + value, [])
+                    tally.on_page(CHUNK_LEVEL if batch.records[at][0].startswith(CHUNKS) else 0, header + value, [])
             batch.records[at] = batch.records[at][0], value
         return batch.records
 

@@ -14,6 +14,7 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.page_cache import CachedFile
 from raftcache.storage.fs.prefetch import Prefetcher
+from raftcache.storage.lmdb.chunks import STUB_BYTES, chunk_range
 from raftcache.storage.lmdb.pages import (
     HEADER_BYTES,
     LARGE_VALUE,
@@ -47,11 +48,13 @@ class PageProbe:
         self._records_left = self._bytes_left = self._records_per_leaf = 0
         """What the probe of a range has yet to cover, and how many records it assumes in a leaf that is not cached."""
 
-    def request(self, key: bytes, access: RecordAccess) -> bool:
-        """Implements `Records.request`. Raises: `Corruption`, `OSError`."""
+    def request(self, key: bytes, access: RecordAccess, *, has_chunks: bool) -> bool:
+        """Implements `Records.request`. With `has_chunks`, each write looks for chunks. Raises: `Corruption`, `OSError`."""
         self._begin()
         try:
             self._visit_key(key, access)
+            if has_chunks and access is not RecordAccess.GET and self._meta.records.depth:
+                self._visit_chunks(key)
         except IndexError:
             pass
         self._prefetcher.count_probe(self._missing_pages)
@@ -133,7 +136,8 @@ class PageProbe:
                 self._visit_range(_child(page, at), level - 1, lo if at == first else b"", hi, with_values=with_values)
             else:
                 self._records_left -= 1
-                self._bytes_left -= self._visit_value(page, at, whole=with_values)
+                size = self._visit_value(page, at, whole=with_values)
+                self._bytes_left -= size
 
     def _visit_value(self, leaf: bytes, at: int, *, whole: bool) -> int:
         """Visits the first or all overflow pages, if any, of the record at position `at`. Returns the value's size."""
@@ -142,6 +146,17 @@ class PageProbe:
         if flags == LARGE_VALUE:
             pages = (HEADER_BYTES + min(size, RUN_BYTES_MAX) - 1) // self._meta.page_bytes + 1 if whole else 1
             self._is_cached(_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
+        return self._visit_chunks(_key(leaf, at)) if whole and size == STUB_BYTES else size
+
+    def _visit_chunks(self, key: bytes) -> int:
+        """Visits the chunks of `key`, also amid the probe of a range, and returns about their size."""
+        outer = self._records_left, self._bytes_left, self._records_per_leaf
+        tree, (lo, hi) = self._meta.records, chunk_range(key)
+        self._records_left, self._bytes_left = RUN_BYTES_MAX // self._meta.page_bytes, RUN_BYTES_MAX
+        self._records_per_leaf = 1
+        self._visit_range(tree.root_page, tree.depth, lo, hi, with_values=False)  # A chunk has only a first page.
+        size = RUN_BYTES_MAX - self._bytes_left
+        self._records_left, self._bytes_left, self._records_per_leaf = outer
         return size
 
     def _page(self, number: int, level: int) -> bytes | None:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, takewhile
@@ -35,9 +35,18 @@ import lmdb
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
+from raftcache.storage.lmdb.chunks import (
+    CHUNKED_KEY_BYTES_MAX,
+    CHUNKS,
+    STUB_BYTES,
+    FreeRuns,
+    chunk_range,
+    join_chunks,
+    split_record,
+)
 from raftcache.storage.lmdb.export import LmdbExport
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
+from raftcache.storage.lmdb.pages import HEADER_BYTES, CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.probe import PageProbe
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
@@ -58,6 +67,14 @@ is half full. The other half is headroom: while a slow snapshot or backup retain
 
 MAP_BYTES_FLOOR = 256 << 20
 """The smallest memory map, even if address space is short. It holds the writes between two checkpoints."""
+
+
+COMMIT_PAGES = 8
+"""About how many pages a commit writes besides its leaves: the branch pages above them, and the free list."""
+FREED_PAGES_MAX = 192
+"""LMDB stores the numbers of the pages that a commit frees as one value, which needs a run (`chunks.py`) beyond 509 of
+them. This limit leaves room for one more value of 1 MiB, and for the leaves.
+"""
 
 LOCK_FILE = "lock.mdb"
 """The file in which LMDB lists the readers of an environment. It has a header, and a cache line for each reader."""
@@ -82,6 +99,10 @@ class LmdbConfig:
     waste_bytes_min: int = 256 << 20
     """A file is replaced by a compact copy when `free bytes >= 2 * live bytes + waste_bytes_min`. Less free space is
     normal: checkpoints under load leave free pages behind, and later writes reuse them.
+    """
+    search_pages_max: int = 8192
+    """How many free pages LMDB may have to search for a large record's run, before chunks are cheaper (`chunks.py`). With
+    fewer free pages records stay whole, so a file may grow while 32 MiB of it are free.
     """
     readers_max: int = 16
     """The number of LMDB reader slots.
@@ -131,6 +152,15 @@ class LmdbRecords:
         self._counted_commit = self._last_commit()
         """The id of the commit up to which freed pages have been added to `_replaced_bytes`."""
         self._replaced_bytes = 0
+        self._page_bytes: int = self._environment.stat()["psize"]
+        self._may_have_chunks = True
+        """False while the database is known to have no chunks, so that writes need not look for them."""
+        self._free_runs: FreeRuns | None = None
+        """The runs at the front of the free list, or None if that has to be read again."""
+        self._written_pages = 0
+        """About how many pages were taken from the free list since `_free_runs` was read."""
+        self._overflow_pages: int | None = None
+        """The pages of all large values before the open transaction's first delete, or None until then."""
 
     def _open(self) -> None:
         """Opens and registers the environment, and begins its write transaction. Raises: `StateLost`."""
@@ -238,22 +268,36 @@ class LmdbRecords:
         """Returns the value under `key`, or None. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
-            return self._use().get(key)
+            value = self._use().get(key)
+            return self._join(key, value) if value is not None and len(value) == STUB_BYTES else value
         except lmdb.Error as error:
             self._fail("get", error)
 
     def put(self, key: bytes, value: bytes) -> None:
         """Writes `value` under `key`. Raises: `StateLost`, also if the map or the disk is full."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
+        assert key[0] != CHUNKS[0], "the key is reserved for chunks"
+        pages = (HEADER_BYTES + len(value) - 1) // self._page_bytes + 1
         try:
-            self._use().put(key, value)
+            transaction = self._use()
+            self._delete_chunks(key)
+            if pages == 1 or len(key) > CHUNKED_KEY_BYTES_MAX or self._take_run(pages):
+                transaction.put(key, value)
+            else:
+                self._may_have_chunks = True
+                for chunk_key, chunk in split_record(key, value, self._page_bytes - HEADER_BYTES):
+                    transaction.put(chunk_key, chunk)
+            self._written_pages += pages
         except lmdb.Error as error:
             self._fail("put", error)
 
     def delete(self, key: bytes) -> bool:
-        """Removes `key`, and returns whether it existed. Raises: `StateLost`."""
+        """Removes `key`, and returns whether it existed. It may `flush` first. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
+            self._limit_freed_pages()
+            self._written_pages += 1
+            self._delete_chunks(key)
             return self._use().delete(key)
         except lmdb.Error as error:
             self._fail("delete", error)
@@ -268,8 +312,8 @@ class LmdbRecords:
         """
         begun_at = self.flushes
         try:
-            for item in _scan(self._use(), lo, hi):
-                yield item
+            for key, value in _scan(self._use(), lo, CHUNKS if hi is None else min(hi, CHUNKS)):
+                yield key, self._join(key, value) if len(value) == STUB_BYTES else value
                 assert begun_at == self.flushes, f"scan begun after flush {begun_at} continued after {self.flushes}"
         except lmdb.Error as error:
             self._fail("scan", error)
@@ -277,7 +321,7 @@ class LmdbRecords:
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, ascending. Raises: `StateLost`."""
         try:
-            return _keys(self._use(), lo, hi, most)
+            return _keys(self._use(), lo, min(hi, CHUNKS), most)
         except lmdb.Error as error:
             self._fail("scan", error)
 
@@ -286,7 +330,7 @@ class LmdbRecords:
 
     def request(self, key: bytes, access: RecordAccess) -> bool:
         """Raises: `StateLost`, also if the disk has failed to load a page that was requested earlier."""
-        return self._ask_probe(lambda probe: probe.request(key, access))
+        return self._ask_probe(lambda probe: probe.request(key, access, has_chunks=self._may_have_chunks))
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
         """Raises: `StateLost`, as `request` does."""
@@ -305,6 +349,48 @@ class LmdbRecords:
         except OSError:
             return True  # The process is out of descriptors or address space. LMDB can read without more.
 
+    # --- Large values ---------------------------------------------------------------------------------------------
+
+    def _join(self, key: bytes, stub: bytes) -> bytes:
+        """Returns the record that the `stub` under `key` stands for."""
+        lo, hi = chunk_range(key)
+        return join_chunks(stub, [chunk for _, chunk in _scan(self._transaction, lo, hi)])
+
+    def _delete_chunks(self, key: bytes) -> None:
+        """Deletes the chunks of `key`, if it has any. Looking for its stub instead would read a whole large value."""
+        if self._may_have_chunks:
+            prefix = chunk_range(key)[0]
+            with self._use().cursor() as cursor:
+                while cursor.set_range(prefix):
+                    if not cursor.key().startswith(prefix):
+                        return
+                    cursor.delete()
+                self._may_have_chunks = cursor.last() and cursor.key().startswith(CHUNKS)
+
+    def _limit_freed_pages(self) -> None:
+        """Commits if deletes have freed more than `FREED_PAGES_MAX` pages of large values since the last commit."""
+        before = self._overflow_pages
+        if before is None:
+            self._overflow_pages = self._use().stat()["overflow_pages"]
+        elif before > FREED_PAGES_MAX and before - (now := self._use().stat()["overflow_pages"]) > FREED_PAGES_MAX:
+            self.flush()
+            self._overflow_pages = now
+
+    def _take_run(self, pages: int) -> bool:
+        """Returns whether LMDB can allocate `pages` adjacent pages without a long search. Raises: `StateLost`."""
+        runs, pages_max = self._free_runs, self._config.search_pages_max
+        if runs is None or self._written_pages > pages_max // 4:
+            oldest = self._retained_commits[0].commit if self._retained_commits else self._last_commit()
+            try:
+                with closing(CommitReader(os.fspath(self.directory / DATA_FILE), None)) as reader:
+                    runs = FreeRuns(reader.reusable_runs(oldest, pages_max), pages_max)
+            except Corruption as damage:
+                raise _state_lost_error(self.directory, "read of the free list", damage) from damage
+            except OSError:
+                return False  # The process is out of file descriptors.
+            self._free_runs, self._written_pages = runs, 0
+        return runs.take(pages)
+
     # --- The owner's side -----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
@@ -315,6 +401,8 @@ class LmdbRecords:
         self.flushes += 1
         if self._probe is not None:
             self._probe.is_outdated = True
+        self._written_pages += COMMIT_PAGES
+        self._overflow_pages = None
         try:
             self._use().commit()
             self._transaction = self._environment.begin(write=True)
@@ -440,6 +528,7 @@ class LmdbRetainedCommit:
         """Drops one reference. The last lets LMDB reuse the commit's pages, and further calls do nothing."""
         if self.holders == 1:
             self._owner._retained_commits.remove(self)
+            self._owner._free_runs = None
             with suppress(lmdb.Error):
                 self._transaction.abort()
         self.holders = max(0, self.holders - 1)

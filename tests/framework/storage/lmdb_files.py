@@ -23,6 +23,7 @@ from raftcache.storage.state.manifest import DATA_FILE
 
 Contents = dict[bytes, bytes]
 CONFIG = LmdbConfig(map_bytes_min=1 << 30)
+ALWAYS_CHUNKS = LmdbConfig(map_bytes_min=1 << 30, search_pages_max=0)
 
 
 def read_all(path: Path, root: bytes | None = None) -> Contents:
@@ -39,7 +40,7 @@ def write_at_random(records: LmdbRecords, model: Contents, draw: Random) -> None
         records.put(key, model[key])
 
     def new_key() -> bytes:
-        return draw.randbytes(2).rjust(draw.choice([2, 3, 40, 301, 511]), draw.choice([b"a", b"b"]))
+        return min(draw.randbytes(2), b"\xfe\xff").rjust(draw.choice([2, 3, 40, 301, 511]), draw.choice([b"a", b"b"]))
 
     keys, count = sorted(model), draw.choice([1, 5, 60, 300])
     match draw.choice(["add", "add", "append", "change", "delete", "delete a range", "shrink", "add and delete"]):

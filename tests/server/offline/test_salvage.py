@@ -89,9 +89,9 @@ def value(key: bytes, version: str = "first") -> bytes:
 class Replica:
     """A state machine on LMDB that keeps its log, and can leave a copy of its file behind."""
 
-    def __init__(self, directory: Path, *, is_filling: bool = False) -> None:
+    def __init__(self, directory: Path, *, is_filling: bool = False, config: LmdbConfig = CONFIG) -> None:
         self.directory = directory
-        self.records = LmdbRecords(directory, CONFIG)
+        self.records = LmdbRecords(directory, config)
         ranges, phase = ((), ShardPhase.FILLING) if is_filling else (ALL_SLOTS, ShardPhase.OPEN)
         StateMachine.create(
             self.records, shard=SHARD, ranges=ranges, index=Index(1), term=TERM, configuration=b"", phase=phase
@@ -215,6 +215,23 @@ def test_damage_that_hits_no_record_costs_nothing(replica: Replica, damage: Call
     damage(state)
     saved, loss = replica.recover(state)
     assert (len(KEYS), KeyLoss()) == (len(saved), loss)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["root", "chunk"])
+def test_record_in_chunks_is_saved_without_the_tree_and_never_from_older_chunks(tmp_path: Path, damage: str) -> None:
+    """Only damage to one of its own chunks costs the record."""
+    replica = Replica(tmp_path, config=replace(CONFIG, search_pages_max=0))
+    with closing(replica.records):
+        replica.checkpoint()
+        replica.run(Put(KEYS[77], value(KEYS[77], "second")))
+        state = replica.checkpoint()
+        assert value(KEYS[77], "second") not in Path(state.path).read_bytes()
+        if damage == "root":
+            overwrite(state, state.root.page * page_bytes(state), bytes(page_bytes(state)))
+        else:
+            flip_in(state, value(KEYS[77], "second")[:20])
+        assert ({KEYS[77]} if damage == "chunk" else set()) == set(KEYS) - replica.recover(state)[0].keys()
 
 
 def test_older_copy_of_a_lost_page_brings_no_deleted_or_old_key_back(replica: Replica) -> None:

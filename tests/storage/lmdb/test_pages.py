@@ -9,6 +9,7 @@ from contextlib import closing
 from mmap import PAGESIZE
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -17,14 +18,18 @@ from raftcache.storage.lmdb.compact_copy import CompactCopy
 from raftcache.storage.lmdb.pages import BATCH_BYTES, BATCH_READS, CommitReader, MetaPage, restore_root
 from raftcache.storage.lmdb.records import LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE
-from tests.framework.storage.lmdb_files import CONFIG, Contents, read_all, write_at_random, write_sample
+from tests.framework.storage.lmdb_files import ALWAYS_CHUNKS, CONFIG, Contents, read_all, write_at_random, write_sample
 
 
 def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
     """Checks every commit of a random workload with checkpoints, copies and restarts, and returns the rare cases it
     met.
     """
-    draw, path, records = Random(seed), directory / DATA_FILE, LmdbRecords(directory, CONFIG)
+    draw, path, records = (
+        Random(seed),
+        directory / DATA_FILE,
+        LmdbRecords(directory, ALWAYS_CHUNKS if seed % 4 == 3 else CONFIG),
+    )
     model: Contents = {b"first": b""}
     records.put(b"first", b"")
     records.flush()
@@ -221,3 +226,39 @@ def test_scan_keeps_many_reads_in_flight(
     assert disk.waits <= len(content) // BATCH_READS
     assert disk.ahead_max <= 2 * (BATCH_READS + BATCH_BYTES // PAGESIZE)
     assert set() == disk.unread
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(600, marks=pytest.mark.slow)])
+def test_chunks_are_read_once_and_copied_as_they_are_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    """A scan requests those of several records together. A copy that left them to its end would seem stuck until then."""
+    content = {
+        b"%04d" % number: Random(number).randbytes([30_000, 3_000, 8_200][number % 3]) for number in range(count)
+    }
+    path, pieces = tmp_path / DATA_FILE, []
+    with closing(LmdbRecords(tmp_path, ALWAYS_CHUNKS)) as records:
+        for key, value in content.items():
+            records.put(key, value)
+        records.flush()
+        assert content == copied(path, records.retain_commit(), tmp_path / "copy")
+    with closing(CommitReader(str(path), None)) as reader:
+        disk, reader.on_page = ColdDisk(monkeypatch), CompactCopy(reader.meta, pieces.append).add
+        scan = reader.scan(b"", None)
+        assert content == dict(next(scan) for _ in content)
+        assert sum(map(len, pieces)) >= sum(map(len, content.values())) - (1 << 19)
+        assert disk.waits <= 4 + count // 4
+        with patch("os.pread", wraps=os.pread) as read:
+            assert [] == list(scan)
+        assert read.call_count <= reader.meta.records.leaf_pages
+
+
+def test_chunks_without_a_record_are_damage(tmp_path: Path) -> None:
+    """A flipped bit in the key of a stub leaves them behind."""
+    with closing(LmdbRecords(tmp_path, ALWAYS_CHUNKS)) as records:
+        records.put(b"the key", bytes(20_000))
+        records.flush()
+    path = tmp_path / DATA_FILE
+    path.write_bytes(path.read_bytes().replace(b"\0the key", b"\0the kex"))
+    with pytest.raises(Corruption, match="overflow pages"):
+        read_all(path)

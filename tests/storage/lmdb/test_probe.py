@@ -4,6 +4,8 @@ import errno
 import os
 import random
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -18,6 +20,7 @@ from raftcache.storage.state.engine import StateLost
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.nodes.cluster import Scheduler
 from tests.framework.resources import NotTested
+from tests.framework.storage.lmdb_files import ALWAYS_CHUNKS
 
 pytestmark = pytest.mark.slow
 
@@ -28,10 +31,10 @@ KEYS = [b"%0200d" % number for number in range(1500)]
 class ColdDatabase:
     """An LMDB file with small and large values, and its prefetcher."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, config: LmdbConfig) -> None:
         self.path, self.scheduler, self.clock = directory / "data.mdb", Scheduler(), ManualClock()
         self.prefetcher = Prefetcher(self.clock, self.scheduler.call_soon, self.scheduler.run_blocking, major_faults)
-        self.records = LmdbRecords(directory, LmdbConfig(prefetcher=self.prefetcher))
+        self.records = LmdbRecords(directory, replace(config, prefetcher=self.prefetcher))
         self.records.request(KEYS[0], RecordAccess.GET)  # The file outgrows this first probe's mapping.
         for number, key in enumerate(KEYS):
             self.records.put(key, bytes(300_000 if number % 100 == 7 else 5_000 if number % 10 == 3 else 900))
@@ -60,7 +63,7 @@ class ColdDatabase:
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[ColdDatabase]:
-    made = ColdDatabase(tmp_path)
+    made = ColdDatabase(tmp_path, LmdbConfig())
     try:
         made.drop_pages()
         yield made
@@ -113,6 +116,20 @@ def test_a_probed_range_causes_no_fault(database: ColdDatabase) -> None:
         database.load(partial(records.request_range, lo, hi, most, 1 << 30))
         assert 0 == faults_of(partial(list, islice(records.scan(lo, hi), most)))
         assert database.prefetcher.reads - reads <= 10 + most
+
+
+def test_probes_cover_the_chunks_of_a_record(tmp_path: Path) -> None:
+    """Reads cause no fault. A write that deletes 74 chunks may miss the leaves that LMDB merges theirs with."""
+    database = ColdDatabase(tmp_path, ALWAYS_CHUNKS)
+    with closing(database.records) as records:
+        database.drop_pages()
+        assert database.load(partial(records.request, KEYS[907], RecordAccess.GET)) <= 8
+        assert 0 == faults_of(partial(records.get, KEYS[907]))
+        database.load(partial(records.request_range, KEYS[100], None, 150, 1 << 30))
+        assert 0 == faults_of(partial(list, islice(records.scan(KEYS[100], None), 150)))
+        for key, faults_max in ((KEYS[555], 0), (KEYS[1207], 3)):
+            database.load(partial(records.request, key, RecordAccess.PUT))
+            assert faults_of(partial(records.put, key, b"new")) <= faults_max
 
 
 def test_the_disk_gets_a_limited_number_of_reads_at_once(
