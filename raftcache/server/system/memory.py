@@ -20,17 +20,19 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 
 RESERVE_BYTES_MAX = 512 << 20
 """The most memory that a node keeps in reserve by refusing writes. The reserve lets it finish the requests that it has
 already accepted, so this is twice the default of `limits.in_flight_bytes_max`.
 """
 COLLECTION_INTERVAL_NS_MIN = 10 * NS_PER_SECOND
-COLLECTION_INTERVAL_FACTOR = 10_000
-"""The time between two full garbage collections, as a multiple of what one takes. So they stay out of the p99.9."""
-URGENT_COLLECTION_INTERVAL_FACTOR = 100
-"""The same while memory is short."""
+COLLECTION_INTERVAL_FACTOR = 1000
+"""The least time between two full garbage collections, as a multiple of what one takes."""
+LONG_COLLECTION_NS = 25 * NS_PER_MS
+"""A collection blocks the event loop, for about a microsecond per object. So unless memory is short, that factor is added
+once more for each such time: a collection of 35 ms is repeated after 70 s, and one of 300 ms after an hour.
+"""
 
 
 def memory_reserve(limit_bytes: int) -> int:
@@ -89,7 +91,9 @@ class MemoryMonitor:
         objects only after the number of objects has grown a lot, which takes days or for ever under a steady load.
         """
         now_ns = self._clock.monotonic_ns()
-        factor = URGENT_COLLECTION_INTERVAL_FACTOR if self._is_short() else COLLECTION_INTERVAL_FACTOR
+        factor = COLLECTION_INTERVAL_FACTOR
+        if not self._is_short():
+            factor *= 1 + self._collection_cpu_ns // LONG_COLLECTION_NS
         if now_ns - self._collected_at_ns >= max(COLLECTION_INTERVAL_NS_MIN, factor * self._collection_cpu_ns):
             began_ns = cpu_ns()
             gc.collect()

@@ -102,7 +102,8 @@ def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit_mib", "cost_ms", "seconds"), [(300, 0, [10, 20, 30, 40]), (300, 3, [10, 40]), (150, 200, [10, 30])]
+    ("limit_mib", "cost_ms", "seconds"),
+    [(300, 0, [10, 20, 30, 40]), (300, 20, [10, 30]), (300, 30, [10]), (150, 30, [10, 40])],
 )
 def test_garbage_is_collected_as_often_as_its_cost_allows(
     tmp_path: Path, limit_mib: int, cost_ms: int, seconds: list[int]
