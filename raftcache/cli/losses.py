@@ -55,6 +55,7 @@ def of_import(namespace: admin_pb2.Namespace) -> str:
     settings = namespace.settings
     limits = [format_bytes(settings.bytes_max)] if settings.bytes_max else []
     limits += [plural(settings.keys_max, "key")] if settings.keys_max else []
+    limits += ["the space on its nodes"] if namespace.limited_by else []
     if limits and _reach(settings) and (namespace.keys or namespace.statistics_hidden or namespace.silent_shards):
         return f"this evicts keys if namespace {namespace.name} outgrows {' or '.join(limits)}; it holds {_content(namespace)}"
     return ""

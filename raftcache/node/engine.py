@@ -49,6 +49,7 @@ from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.cache.page_gc import PageGc
 from raftcache.shard.cache.read_gossip import ReadGossip
+from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache.delegations import CacheTotals
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.client_cache.leader import CacheContext
@@ -167,6 +168,14 @@ class Engine:
         self.flusher = Flusher(env, self.registry, self.lifecycle)
         self.write_pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
         self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
+        self.snapshots = SnapshotTransfers(
+            env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
+        )
+        self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
+        self.checkpointer = Checkpointer(
+            env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
+        )
+        self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor)
         self.evictions = Evictor(
             env,
             self.registry,
@@ -175,13 +184,7 @@ class Engine:
             self.lifecycle,
             self.internal_proposals,
             self.client_caches,
-        )
-        self.snapshots = SnapshotTransfers(
-            env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
-        )
-        self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
-        self.checkpointer = Checkpointer(
-            env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
+            self.space_limiter,
         )
         state_repair = StateRepair(self.lifecycle, self.flusher, self.checkpointer, self.compactor)
         self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, state_repair)
@@ -246,6 +249,7 @@ class Engine:
         serve(rpcs.READ_CLOCKS, self.clock_sync.read_clocks)
         serve(rpcs.GOSSIP_READS, self.read_gossip.on_keys_read)
         serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)
+        serve(rpcs.SPACE_LIMITS, lambda _: self.space_limiter.own_report())
         serve(rpcs.NAMESPACE_USAGE, partial(node_usage, self._env, self.registry))
         serve_deferred(rpcs.FETCH_HISTORY, self.watches.fetcher.on_history_request)
         serve(rpcs.PUSH_COMMITS, self.watches.fetcher.on_push_request)
@@ -631,6 +635,7 @@ class Engine:
         # From the first tick on: a stale copy of a data directory should be told so before it has voted.
         every(HOUSEKEEPING_TICKS, self._connect_to_peers, offset_ticks=1)
         every(HOUSEKEEPING_TICKS, self.space_guard.check_disk)
+        every(HOUSEKEEPING_TICKS, self.space_limiter.tick)
         every(HOUSEKEEPING_TICKS, self._report_log_regressions)
         every(HOUSEKEEPING_TICKS, self.log.housekeep)
         every(HOUSEKEEPING_TICKS, self._forget_removed)

@@ -25,6 +25,10 @@ class NamespaceUpdater:
         """Returns the slots of each shard, which `NamespaceList` needs to place a pinned namespace."""
         return self._node.require_engine().metadata.shard_slots()
 
+    def limited_by(self, number: int) -> list[str]:
+        """Returns the resources for lack of which the namespace `number` evicts."""
+        return self._node.require_engine().space_limiter.causes(number)
+
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
     ) -> None:

@@ -109,7 +109,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
 def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, NamespaceSample]:
     """Returns each namespace's sample by name. Its size covers only the shards that this node leads."""
     led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
-    samples = {}
+    samples, space = {}, engine.space_limiter.own_report()
     for name, namespace in engine.metadata.namespaces.by_name.items():
         used, counted = [each.namespaces.usage(namespace.number) for each in led], activity.of(namespace.number)
         samples[name] = NamespaceSample(
@@ -121,6 +121,7 @@ def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, 
             expirations=counted.expirations,
             bytes_max=namespace.bytes_max if namespace.bytes_max < UNLIMITED else 0,
             keys_max=namespace.keys_max if namespace.keys_max < UNLIMITED else 0,
+            space_limited=space is not None and namespace.number in space.reached,
         )
     return samples
 

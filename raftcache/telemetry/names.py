@@ -75,6 +75,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A shard's state nears storage.shard_bytes_max: it refuses writes, but not deletes.",
     ),
+    "space_limit_reached": (
+        EventLevel.INFO,
+        "A namespace with an eviction policy has filled its part of this node's `resource`, and evicts keys for new ones.",
+    ),
     "state_space_recovered": (EventLevel.INFO, "The shard accepts writes again."),
     "metadata_lost": (
         EventLevel.WARNING,
@@ -353,6 +357,11 @@ NAMESPACE_QUOTA_BYTES = _gauge(
 )
 NAMESPACE_QUOTA_KEYS = _gauge(
     "raftcache_namespace_quota_keys", "A namespace's limit of keys in the whole cluster; 0 if it has none.", "namespace"
+)
+NAMESPACE_SPACE_LIMITED = _gauge(
+    "raftcache_namespace_space_limited",
+    "1 if a namespace evicts for lack of this node's disk, memory or storage.shard_bytes_max.",
+    "namespace",
 )
 NAMESPACE_HITS = _scraped_counter(
     "raftcache_namespace_hits_total", "Reads that found their key. One node counts each.", "namespace"

@@ -66,6 +66,7 @@ class NamespaceSample:
     expirations: int = 0
     bytes_max: int = 0
     keys_max: int = 0
+    space_limited: bool = False
 
 
 @dataclass(slots=True)

@@ -69,6 +69,7 @@ from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.raft.ready import HardState, RaftRole, Ready
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction import Evictor
+from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache import cached_slots, recall_gate
 from raftcache.shard.client_cache import leader as cache_leader
 from raftcache.shard.client_cache.cached_keys import CachedKeyTable
@@ -889,17 +890,25 @@ def fence_not_raised(patch: Patches) -> None:
 
 @_bug("a victim is evicted though it was written after the choice", "a check by the proposer only", "evict")
 def rewritten_victim_evicted(patch: Patches) -> None:
-    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
-        original(self, keys, namespace, self.revision)
+    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int]) -> None:
+        original(self, keys, namespace, self.revision, space)
 
     original = patch.set(KeyTable, "evict", evict)
 
 
+@_bug("a cache evicts for as long as a node reports a shortage", "a heap that does not shrink", "short memory")
+def eviction_until_space_is_free(patch: Patches) -> None:
+    def limits_of(self: SpaceLimiter, shard: ShardId, namespace: int) -> tuple[int, int]:
+        return (0, 0) if self.causes(namespace) else original(self, shard, namespace)
+
+    original = patch.set(SpaceLimiter, "limits_of", limits_of)
+
+
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")
 def victims_chosen_at_apply(patch: Patches) -> None:
-    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
+    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int]) -> None:
         ranking = self.eviction_policies.get(namespace)
-        original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at)
+        original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at, space)
 
     original = patch.set(KeyTable, "evict", evict)
 

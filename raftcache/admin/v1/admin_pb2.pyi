@@ -2011,7 +2011,7 @@ class NamespaceSettings(_message.Message):
     keys_max: _builtins.int
     """The limit of keys, of all shards together."""
     eviction: Global___Eviction.ValueType
-    """The eviction policy. Every policy but `EVICTION_NONE` needs a limit."""
+    """The eviction policy. It applies at a limit, and when the disk or memory of a node runs short."""
     default_ttl_ms: _builtins.int
     """The TTL of keys that are written without one."""
     kind: Global___NamespaceKind.ValueType
@@ -2265,6 +2265,7 @@ class Namespace(_message.Message):
     STATISTICS_HIDDEN_FIELD_NUMBER: _builtins.int
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    LIMITED_BY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -2299,6 +2300,10 @@ class Namespace(_message.Message):
     def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The shards that did not report, and are missing from the numbers."""
 
+    @_builtins.property
+    def limited_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The resources for lack of which it evicts, such as "disk of n2" or "memory of n1"."""
+
     def __init__(
         self,
         *,
@@ -2315,10 +2320,11 @@ class Namespace(_message.Message):
         statistics_hidden: _builtins.bool = ...,
         pinned_slot: _builtins.int | None = ...,
         version: _builtins.str = ...,
+        limited_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
     _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015

@@ -64,8 +64,8 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--evict",
         type=click.Choice([NONE, "s3fifo", "lru", "ttl"]),
-        help="At a limit: refuse writes, or remove the keys not used again (recommended), used least recently, or expiring "
-        "soonest.",
+        help="At a limit, or when disk or memory runs short: refuse writes, or remove the keys not used again "
+        "(recommended), used least recently, or expiring soonest.",
     )
     @click.option(
         "--default-ttl",
@@ -261,7 +261,9 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
         counts = [HIDDEN if each[name] is None else each[name] for name in COUNTS[2:]]
         rows.append((each["name"], each["kind"], *_usage_cells(each), each["eviction"], ttl, *counts))
     headings = ("NAME", "KIND", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
-    return table(headings, rows, right=headings[6:])
+    limited = [each for each in documents if each["limited_by"]]
+    notes = [f"{each['name']} evicts for lack of space: {', '.join(each['limited_by'])}" for each in limited]
+    return "\n".join([table(headings, rows, right=headings[6:]), *notes])
 
 
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:

@@ -54,9 +54,7 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
                 code=ExitCode.PERMISSION,
                 hint=f"have an operator run `raftcache namespace create {name}`, or write a first key to it with a Redis client",
             ) from error
-        note(
-            f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
-        )
+        note(f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --evict s3fifo")
 
 
 def eviction_count(target: Target) -> int:
@@ -72,5 +70,5 @@ def eviction_count(target: Target) -> int:
 def check_no_evictions(target: Target, count_before: int) -> None:
     """Raises `CliError` if the target's namespace has evicted keys since `eviction_count` returned `count_before`."""
     if eviction_count(target) > count_before:
-        hint = f"to keep all, raise its limit with `raftcache namespace set {target.namespace or 'default'}`, and import again"
+        hint = f"to keep all, raise its limit or turn eviction off with `raftcache namespace set {target.namespace or 'default'}`, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

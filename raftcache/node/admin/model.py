@@ -153,6 +153,8 @@ class NamespaceInfo:
     namespace: Namespace
     shares: list[ShareInfo]
     silent_shards: list[ShardId]
+    limited_by: list[str]
+    """The resources for lack of which the namespace evicts; see `SpaceLimiter.causes`."""
     hits: int = 0
     misses: int = 0
     evictions: int = 0

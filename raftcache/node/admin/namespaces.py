@@ -69,7 +69,7 @@ class NamespaceAdmin:
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is created{where}{_idle_policy_note(listed.named(name))}"
+            listed, name, f"namespace {name} is created{where}{_no_quota_note(listed.named(name))}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
@@ -94,7 +94,7 @@ class NamespaceAdmin:
             outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
             excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is changed{excess}{_idle_policy_note(namespace)}"
+            listed, name, f"namespace {name} is changed{excess}{_no_quota_note(namespace)}"
         )
 
     async def drop(self, name: str) -> str:
@@ -243,7 +243,8 @@ class NamespaceAdmin:
         shards = self._shards_of(namespace.number)
         reports = [report for report in reports if report.shard in shards and namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
-        info = NamespaceInfo(namespace, [], sorted(shards - set(newest)))
+        limited_by = self._node.require_engine().space_limiter.causes(namespace.number)
+        info = NamespaceInfo(namespace, [], sorted(shards - set(newest)), limited_by)
         for shard in sorted(newest):
             held = newest[shard].namespaces[namespace.number]
             info.evictions += held.totals.stats.evictions
@@ -285,11 +286,11 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
         raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
 
 
-def _idle_policy_note(namespace: Namespace) -> str:
-    """Returns a warning to append to a message if `namespace` has an eviction policy and no limit, or else ""."""
+def _no_quota_note(namespace: Namespace) -> str:
+    """Returns a note to append to a message if `namespace` has an eviction policy and no limit, or else ""."""
     if namespace.eviction is Eviction.NONE or namespace.is_limited():
         return ""
-    return "; it has no limit, and evicts nothing until it gets one of bytes or of keys"
+    return "; it has no limit, and evicts beyond its part of each node's disk and memory"
 
 
 def _may_lose_keys(*, old: Namespace, new: Namespace) -> bool:

@@ -1,5 +1,5 @@
 """A leader proposes victims for each namespace that exceeds its *share*, the part of its quota that this shard may use.
-Expired keys go first, then those that the eviction policy chooses.
+The space on the nodes may lower the share (`space_limits`). Expired keys go first, then those that the policy chooses.
 
     writes ──apply──► excess ──► Evict, at the head of the next entry that client writes need anyway, or at the next tick
 
@@ -21,6 +21,7 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Term
 from raftcache.shard.cache.eviction_warmup import EvictionWarmup
+from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -64,6 +65,8 @@ class EvictionProgress:
     """
 
     term: Term
+    space: tuple[int, int]
+    """The most `(bytes, keys)` that fit on the shard's nodes, as of the last tick."""
     base_keys: int = UNLIMITED
     """Eviction has fallen behind if the number of keys grows more than `SLACK_KEYS` above this baseline. It equals the
     share or, while the share is exceeded, the lowest number of keys seen in that time.
@@ -95,6 +98,7 @@ class Evictor:
         lifecycle: ReplicaLifecycle,
         proposals: InternalProposals,
         caches: ClientCacheHub,
+        limiter: SpaceLimiter,
     ) -> None:
         self.warmup = EvictionWarmup(env, registry, lifecycle, on_progress=ready_queue.add)
         self.stalls = 0
@@ -105,6 +109,7 @@ class Evictor:
         self._lifecycle = lifecycle
         self._proposals = proposals
         self._caches = caches
+        self._limiter = limiter
         self._clock = env.clock
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
@@ -142,7 +147,10 @@ class Evictor:
             for namespace in machine.namespaces.evicting:
                 progress = self._progress.get((replica, namespace))
                 if progress is None or progress.term != replica.raft.term:
-                    progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term)
+                    space = self._limiter.limits_of(replica.shard, namespace)
+                    progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term, space)
+                elif at_once:
+                    progress.space = self._limiter.limits_of(replica.shard, namespace)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
             replica.writes.set_evictions_only(behind)
@@ -154,16 +162,17 @@ class Evictor:
     ) -> bool:
         """Proposes an `Evict` for one namespace if one is due. Returns whether other writes must stall."""
         namespaces = table.namespaces
-        share, used = namespaces.shares[namespace], namespaces.usage(namespace)
+        (bytes_max, keys_max), used = namespaces.limits(namespace, progress.space), namespaces.usage(namespace)
         exhausted = namespaces.stats[namespace].exhausted
-        progress.base_keys = max(share.keys_max, min(progress.base_keys, used.keys))
-        progress.base_bytes = max(share.bytes_max, min(progress.base_bytes, used.record_bytes))
-        if not (exhausted or namespaces.is_over_share(namespace)) or self._space.delete_refusal(replica):
+        progress.base_keys = max(keys_max, min(progress.base_keys, used.keys))
+        progress.base_bytes = max(bytes_max, min(progress.base_bytes, used.record_bytes))
+        is_over = used.keys > keys_max or used.record_bytes > bytes_max
+        if not (exhausted or is_over) or self._space.delete_refusal(replica):
             progress.evict_again = progress.lacked_victims = progress.awaits_caches = False
             return False
         grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
         behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
-        capacity = namespaces.capacity(namespace)
+        capacity = namespaces.capacity(namespace, progress.space)
         excess = max(0, used.keys - capacity)
         can_share_entry = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
         due = at_once or (not progress.failed and (behind or progress.evict_again or can_share_entry))
@@ -175,7 +184,7 @@ class Evictor:
         mean_bytes, needed = 1 + used.record_bytes // max(1, used.keys), excess
         if 0 < 4 * (victim_bytes := namespaces.demand[namespace].victim_bytes) < mean_bytes:
             # One huge collection can raise the mean far above the size of the keys that are evicted.
-            mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - share.bytes_max) // victim_bytes)
+            mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - bytes_max) // victim_bytes)
         grown = max(0, grown_keys, grown_bytes // mean_bytes)
         # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
         wanted = min(needed + needed // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
@@ -188,10 +197,14 @@ class Evictor:
             progress.awaits_caches = True
             return False
         progress.awaits_caches = False
-        if keys or (knows_all and exhausted != (excess > 0)):
+        if keys or (knows_all and exhausted != namespaces.is_over_share(namespace)):
             progress.in_flight = True
-            evict = Evict(progress.term, keys, namespace, table.revision)
+            evict = Evict(progress.term, keys, namespace, table.revision, progress.space)
             self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
+        elif knows_all:
+            # Nothing can be evicted, so writes must not wait for that.
+            progress.base_keys, progress.base_bytes = used.keys, used.record_bytes
+            behind = progress.lacked_victims = False
         return behind
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:

@@ -32,7 +32,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
-from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys, S3FifoPolicy
+from raftcache.statemachine.indexes.eviction_policy import AGES, EvictionPolicy, LoadedKeys, S3FifoPolicy
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE
 from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
@@ -43,6 +43,8 @@ STEP_KEYS: Final = 256
 """The most keys in one warm-up step, and in one page for another replica."""
 STEP_BYTES: Final = 2 << 20
 """The most record bytes that one warm-up step reads."""
+READY_VICTIMS: Final = 4096
+"""While memory is short, a warm-up reads only this many keys ahead of eviction. A whole order may triple the memory."""
 EXPORT_IDLE_NS: Final = 30_000 * NS_PER_MS
 """The transfer of an eviction order to another node is dropped when that node has requested no page for this long."""
 
@@ -91,13 +93,17 @@ class EvictionWarmup:
         """The unfinished warm-ups, served round-robin.
         Invariant: if there are any, one step or one request is under way for the first.
         """
+        self._paused: list[WarmupTask] = []
+        """The warm-ups that wait for the next tick, because memory is short."""
         self._exports: dict[tuple[ReplicaId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
         """The orders that remote replicas are copying. It maps `(remote replica, order)` to `(iterator over the
         remaining keys, monotonic time of the last request)`.
         """
 
     def tick(self) -> None:
-        """Forgets the transfers of orders to other nodes that have been idle for `EXPORT_IDLE_NS`."""
+        """Retries the paused warm-ups, and forgets the transfers of orders that have been idle for `EXPORT_IDLE_NS`."""
+        while self._paused:
+            self._enqueue(self._paused.pop())
         if self._exports:
             since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
@@ -133,9 +139,21 @@ class EvictionWarmup:
         if not policy.complete:
             sources = sorted(peers_of(replica, self._registry), key=lambda peer: peer[0] != replica.raft.leader)
             sources += self._parent_replicas(replica)
-            self._tasks.append(WarmupTask(replica, table, namespace, policy, table.revision, sources, deque()))
-            if len(self._tasks) == 1:
-                self._env.scheduler.call_soon(self._step)
+            self._enqueue(WarmupTask(replica, table, namespace, policy, table.revision, sources, deque()))
+
+    def _enqueue(self, task: WarmupTask) -> None:
+        self._tasks.append(task)
+        if len(self._tasks) == 1:
+            self._env.scheduler.call_soon(self._step)
+
+    def _lacks_memory(self, task: WarmupTask) -> bool:
+        """Returns whether the warm-up must wait for evictions before it adds more keys."""
+        queues, env = task.policy.queues, self._env
+        return (
+            queues.count < task.table.namespaces.usage(task.namespace).keys
+            and sum(queues.lengths[:AGES]) >= READY_VICTIMS
+            and env.memory_free() < env.settings.memory_reserve_bytes * 3 // 2
+        )
 
     def _parent_replicas(self, replica: Replica) -> list[tuple[ReplicaId, NodeId]]:
         """Returns the replicas of the shard's parent, if any, with their nodes. The parent's leader comes first,
@@ -161,7 +179,10 @@ class EvictionWarmup:
         if not self._tasks:
             return
         task = self._tasks[0]
-        if self._is_wanted(task):
+        if self._is_wanted(task) and self._lacks_memory(task):
+            task.policy.backfilled = task.policy.queues.count  # Eviction must not wait for more keys.
+            self._paused.append(task)
+        elif self._is_wanted(task):
             if task.sources and not task.received:
                 self._request_page(task)
                 return

@@ -225,6 +225,22 @@ NAMESPACE_USAGE: Final = Rpc(141, bool, NamespaceUsageReport, timeout_ms=1500)
 """Returns the receiver's statistics of all namespaces. A request of True limits them to the shards that it leads."""
 
 
+class SpaceReport(Struct):
+    """How much of each namespace with an eviction policy fits on one node; see `cache.space_limits`."""
+
+    used_bytes: U64
+    """What the records of all namespaces take on its disk."""
+    bytes_max: dict[tuple[ShardId, int], U64] = {}
+    """The limits by shard and namespace number, as in `keys_max`. Those that are far off are left out."""
+    keys_max: dict[tuple[ShardId, int], U64] = {}
+    reached: dict[int, list[str]] = {}
+    """The resources whose limit a namespace has reached, by its number."""
+
+
+SPACE_LIMITS: Final = Rpc(151, None, SpaceReport | None, timeout_ms=1000)
+"""Returns the receiver's space limits, or None if it has not computed them since it started."""
+
+
 class SuspendedPart(Struct):
     """One shard's report on its part of a suspended namespace: its count of changes, and the state of its locks."""
 

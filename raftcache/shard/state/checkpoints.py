@@ -128,7 +128,7 @@ class Checkpointer:
         self._sync_next()
 
     def request(self, replica: Replica) -> None:
-        """Makes the replica take a checkpoint as soon as possible, because its present one is damaged."""
+        """Makes the replica take a checkpoint as soon as possible, because its present one is damaged or holds space."""
         self._requested[replica.replica_id] = None
 
     def close(self) -> None:

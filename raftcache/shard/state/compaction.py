@@ -41,7 +41,7 @@ class StateCompactor:
         self._due: set[ReplicaId] = set()
         """The replicas whose file was mostly unused at their last checkpoint."""
         self._requested: set[ReplicaId] = set()
-        """The replicas whose file must be replaced whatever its size, because the disk has damaged it."""
+        """The replicas whose file must be replaced whatever its size, because it is damaged or the disk is short."""
         self._replica: Replica | None = None
         """The replica that is being compacted, or None."""
         self._index = Index(0)

@@ -296,7 +296,7 @@ class Flusher:
         if full and not replica.space.local_refusal:
             replica.space.local_refusal = (
                 f"the state of shard {replica.shard} takes {taken} bytes, near storage.shard_bytes_max ({limit}): delete keys, "
-                "raise that setting, or let a namespace evict: `raftcache namespace set default --max-bytes SIZE --evict s3fifo`"
+                "raise that setting, or let a namespace evict: `raftcache namespace set default --evict s3fifo`"
             )
             observer.event("state_full", shard=replica.shard, reason=replica.space.local_refusal)
         elif replica.space.local_refusal and not full:

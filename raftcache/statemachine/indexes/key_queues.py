@@ -13,12 +13,14 @@ from array import array
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape
 
 NO_HANDLE: Final = 0
 """The handle that stands for a key that is in no queue."""
 PAGE_KEYS: Final = 8
 """The number of keys, with adjacent handles, that are packed into one `bytes` object."""
+HANDLE_BYTES: Final = 50
+"""The memory of a key beyond its length, with the spare capacity of the arrays and of the heap."""
 
 _EMPTY_PAGE: Final = SEPARATOR * (PAGE_KEYS - 1)
 _HASH_MASK: Final = (1 << 60) - 1
@@ -57,6 +59,11 @@ class KeyQueues:
         """Links each used handle to the next handle in its bucket, and each free handle to the next free handle."""
         self._free = NO_HANDLE
         """The first of the handles that were discarded and can be used again."""
+
+    def memory_per_key(self) -> int:
+        """Estimates the mean bytes of memory that a key takes. Unused handles do not count."""
+        key_bytes = packed_bytes(self._pages) - len(self._pages) * len(_EMPTY_PAGE)
+        return HANDLE_BYTES + key_bytes // max(1, self.count)
 
     def handle_of(self, key: bytes) -> int:
         """Returns the handle of `key`, or `NO_HANDLE` if the key is in no queue."""

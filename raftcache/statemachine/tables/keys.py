@@ -376,8 +376,8 @@ class KeyTable:
             if not in_log:
                 self.hits.setdefault(namespace, []).append(key)
 
-    def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
-        """Evicts the stored `keys` in order, at one revision, until the namespace fits into this shard's quota share.
+    def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
+        """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 
         It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
@@ -387,9 +387,10 @@ class KeyTable:
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
         needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
         share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
+        bytes_max, keys_max = self.namespaces.limits(namespace, space)
         read_bytes = 0
         for key in keys:
-            fits = used.keys <= share.keys_max and used.record_bytes <= share.bytes_max
+            fits = used.keys <= keys_max and used.record_bytes <= bytes_max
             if fits or read_bytes >= MAINTENANCE_RECORD_BYTES_MAX:
                 return
             record_key = prefix + key

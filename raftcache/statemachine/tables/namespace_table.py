@@ -29,6 +29,7 @@ from raftcache.statemachine.tables.meta import NAMESPACES_KEY, ShardNamespaces
 from raftcache.statemachine.tables.namespaces import (
     ANY_EPOCH,
     FIRST_ALLOCATION,
+    NO_SPACE_LIMIT,
     UNLIMITED,
     Eviction,
     NamespaceStats,
@@ -93,7 +94,7 @@ class NamespaceTable:
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
-        """The eviction policy of each namespace that has both a quota and a policy, by number."""
+        """The eviction policy of each namespace that has one, by number."""
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
@@ -106,8 +107,7 @@ class NamespaceTable:
         self.default_ttls_ms = {each.number: each.default_ttl_ms for each in listed}
         self._usable_since = {each.number: each.renamed_epoch for each in listed if not each.suspended_epoch}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
-        policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
-        self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
+        self.evicting = {each.number: each.eviction for each in listed if each.eviction is not Eviction.NONE}
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
@@ -148,13 +148,18 @@ class NamespaceTable:
         excess_bytes, excess_keys = self.excess(number)
         return excess_bytes > 0 or excess_keys > 0
 
-    def capacity(self, number: int) -> int:
-        """Returns how many keys of the namespace's mean size fit into this shard's quota share.
+    def limits(self, number: int, space: tuple[int, int]) -> tuple[int, int]:
+        """Returns the `(bytes, keys)` beyond which the namespace evicts: its quota share, or `space` if that is less."""
+        share = self.shares[number]
+        return min(share.bytes_max, space[0]), min(share.keys_max, space[1])
 
-        The result is below the current key count exactly if the namespace exceeds its share.
+    def capacity(self, number: int, space: tuple[int, int] = NO_SPACE_LIMIT) -> int:
+        """Returns how many keys of the namespace's mean size fit into its `limits`.
+
+        The result is below the current key count exactly if the namespace exceeds them.
         """
-        share, used = self.shares[number], self.usage(number)
-        return min(share.keys_max, share.bytes_max * max(1, used.keys) // max(1, used.record_bytes))
+        (bytes_max, keys_max), used = self.limits(number, space), self.usage(number)
+        return min(keys_max, bytes_max * max(1, used.keys) // max(1, used.record_bytes))
 
     def is_dropped(self, number: int) -> bool:
         """Returns whether the namespace once existed and has been dropped."""

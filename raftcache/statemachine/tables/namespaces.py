@@ -15,6 +15,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_N
 DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
+NO_SPACE_LIMIT: Final = (UNLIMITED, UNLIMITED)
 ANY_EPOCH: Final = UNLIMITED
 """An epoch later than that of any list of namespaces. A request with it is never refused because of a rename."""
 
@@ -22,7 +23,7 @@ _AsciiName = Annotated[str, Meta(max_length=255, pattern=r"^[\x00-\x7f]*$")]
 
 
 class Eviction(IntEnum):
-    """Which keys a namespace evicts when it exceeds its quota.
+    """Which keys a namespace evicts when it exceeds its quota, or the space on its nodes.
 
     The numeric values are part of the formats of the log and of backups. In backups of release 0.3, the value 2 means
     the policy `lfu`, which `S3FIFO` has replaced.

@@ -69,6 +69,21 @@ def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> Non
     assert HOT == hot_survivors(cache)
 
 
+@pytest.mark.interpreted
+def test_a_warm_up_without_memory_keeps_pace_with_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new policy on a node that is short of memory orders only a few keys at a time, and still evicts the excess."""
+    monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 10)
+    monkeypatch.setattr(eviction_warmup, "READY_VICTIMS", 20)
+    cache = Cache(InProcessCluster(1), "none")
+    cache.put(HOT + COLD)
+    cache.nodes[1].memory_free = cache.nodes.settings.memory_reserve_bytes
+    cache.set("lru")
+    cache.nodes.tick(5)
+    assert 20 == cache.table.eviction_policies[CACHE].queues.count
+    cache.set("lru", keys_max=10)
+    cache.nodes.until(lambda: cache.table.usage[CACHE].keys == 10, "the evictions")
+
+
 def test_reads_in_transactions_count() -> None:
     """A read inside a transaction protects its key from eviction."""
     cache = full_cache("lru")

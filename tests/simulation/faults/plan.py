@@ -21,6 +21,7 @@ from functools import partial
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
+from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import EngineSettings
 from tests.framework.fakes.state import EngineProfile
 from tests.framework.settings import with_settings
@@ -1083,6 +1084,16 @@ def _one_feature(plan: Plan, script: _Script, *, feature: str) -> Plan:
     return replace(plan, features=(feature,), shards=2, clients=0, delay_ms_max=draw.choice([10, 30]))
 
 
+SHORT_MEMORY_BYTES = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000
+"""A memory limit that leaves space for 18 keys with an eviction order."""
+
+
+def _short_memory(plan: Plan, script: _Script) -> Plan:
+    """A cache without a quota outgrows the memory of its nodes, while leaders crash and nodes are cut off."""
+    settings = with_settings(plan.settings, memory_bytes_max=SHORT_MEMORY_BYTES)
+    return replace(_one_feature(plan, script, feature="evict"), settings=settings)
+
+
 TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "stateless voter": _stateless_voter,
     "log gaps": partial(_damaged_node, target="log", kinds=("lost write", "missing block")),
@@ -1123,6 +1134,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "restarted children": _restarted_children,
     "shrinking shards": _shrinking_shards,
     "late copies": _late_copies,
+    "short memory": _short_memory,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
     **{name: partial(_one_feature, feature=name) for name in ("queue", "pop")},
 }

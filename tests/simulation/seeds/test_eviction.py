@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.faults.plan import targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
 
@@ -10,6 +11,21 @@ from tests.simulation.workloads.features import plan_with
 def test_replicas_evict_alike_and_only_what_they_must() -> None:
     """Eviction keeps its invariants while leaders crash, states are replaced, and the policy and the limit change."""
     assert_passes_with({"evictions applied": 21}, lambda seed: plan_with(seed, "evict"), first_seed=4, seeds_min=2)
+
+
+@pytest.mark.slow
+def test_a_cache_without_a_quota_evicts_only_what_does_not_fit() -> None:
+    """Replicas evict alike for lack of memory, though their nodes know different reports."""
+    assert_passes_with({"evictions applied": 21}, lambda seed: targeted(seed, "short memory"))
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+def test_runaway_eviction_is_caught() -> None:
+    """A cache that evicts until its nodes report free space loses keys that fit."""
+    assert_caught(
+        "eviction_until_space_is_free", lambda seed: targeted(seed, "short memory"), by="evicted without need"
+    )
 
 
 @pytest.mark.slow

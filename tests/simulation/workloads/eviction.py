@@ -2,7 +2,7 @@
 
 evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
 rewritten victim           a key was evicted though it was written after the leader chose it
-evicted without need       an entry evicted a key, and left the shard below its share
+evicted without need       an entry evicted a key, and left the shard below its share, or well below what fits into memory
 in the end                 every shard is within its share, and every ranking has exactly the shard's keys
 """
 
@@ -16,10 +16,12 @@ from raftcache.ids import Index
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.statemachine.shard import commands_in
+from tests.simulation.faults.plan import SHORT_MEMORY_BYTES
 from tests.simulation.workloads.feature import Feature, Outcome
 
 NAME = "evicting"
@@ -36,6 +38,7 @@ class EvictionWorkload(Feature):
 
     def start(self) -> None:
         self._number = 0
+        self._lacks_memory = self.world.settings.limits.memory_bytes_max == SHORT_MEMORY_BYTES
         self._followed: set[StateMachine] = set()
         self._reads: dict[bytes, set[tuple[int, int]]] = {}
         """For each key, the revisions at which it was read, each with the revision of the write that was found, or
@@ -67,6 +70,8 @@ class EvictionWorkload(Feature):
     def _configure(self) -> None:
         policy = self.random.choice([Eviction.LRU, Eviction.S3FIFO, Eviction.TTL])
         change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
+        if self._lacks_memory:
+            change = replace(change, keys_max=None)
 
         def changed(metadata: ClusterMetadata) -> ClusterMetadata:
             old = metadata.namespaces
@@ -115,5 +120,9 @@ class EvictionWorkload(Feature):
         chosen_at = max(each.chosen_at for each in operations if isinstance(each, Evict))
         if any(victim is not None and victim.mod_revision > chosen_at for victim in evicted):
             self.world.fail("rewritten victim", f"of {evicted}, chosen at revision {chosen_at}")
-        if SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
+        if self._lacks_memory:
+            fitting = KEYS // 2 * sum(hi - lo for lo, hi in machine.ranges) // SLOT_COUNT
+            if machine.keys_in(self._number) < fitting:
+                self.world.fail("evicted without need", f"shard {replica.shard} has space for {fitting} keys")
+        elif SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
             self.world.fail("evicted without need", f"shard {replica.shard} at index {index}")

@@ -181,6 +181,10 @@ class InfoCommand:
         bytes_max, policy = visible_memory_limit(client)
         fields.update(_size_fields("maxmemory", bytes_max))
         fields["maxmemory_policy"] = policy
+        databases = client.services.databases
+        number = databases.number_of(client.namespace) if client.access.may_monitor() else None
+        if number is not None and (causes := databases.catalog.limited_by(number)):
+            fields["maxmemory_limited_by"] = "; ".join(causes)
         return fields
 
     def _stats_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:

@@ -73,7 +73,7 @@ function namespaces({ namespaces: all }, load) {
       ratio(rate && hitPercent(rate.hits_per_second, rate.misses_per_second)),
       number(rate && rate.hits_per_second + rate.misses_per_second),
       usage(each, each.used_bytes, each.bytes_max, bytes), usage(each, each.keys, each.keys_max, number),
-      (each.bytes_max ?? each.keys_max) === null ? small("no quota") : each.eviction === "none" ? "refuses writes" : `evicts by ${each.eviction}`,
+      each.eviction !== "none" ? `evicts by ${each.eviction}` : (each.bytes_max ?? each.keys_max) === null ? small("no quota") : "refuses writes",
       number(rate?.evictions_per_second), number(rate?.expirations_per_second),
     ];
   }));

@@ -1,0 +1,279 @@
+"""Limits each cache to what fits on the nodes that store it. `space_budgets` has the terms and the arithmetic.
+
+    disk, memory, shard size ──► a node's `SpaceReport` ──poll──► the lowest of a shard's nodes ──► `Evictor`
+
+Rules of this file:
+- a limit says how much may stay, and never how much must go. So an old report evicts nothing more;
+- a node's last report holds while it has the replica, so that a node that is down finds a cache that still fits;
+- a limit refuses no write. If nothing can be evicted, the node fills up until its `SpaceGuard` refuses writes;
+- limits are not replicated state. Each `Evict` carries the one that its leader knew.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NodeId, ShardId
+from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import usable_bytes
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.messages import SPACE_LIMITS, SpaceReport
+from raftcache.shard.settings import MIB
+from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS, Checkpointer
+from raftcache.shard.state.compaction import StateCompactor
+from raftcache.statemachine.model.collection_records import PAGES
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
+from raftcache.storage.state.store import StateLost
+from raftcache.storage.wal.wal import Wal
+
+DISK_MARGIN_BYTES: Final = 1024 * MIB
+MEMORY_MARGIN_BYTES: Final = 64 * MIB
+"""A budget sets no limits while more than its margin is left. Clients use far less in the 2 s that a report may take."""
+PROCESS_BYTES: Final = 64 * MIB
+"""The memory of a node without keys and buffers."""
+KEY_BYTES: Final = 40
+"""The memory of a key without a TTL or an eviction policy (`benchmarks/features/key_memory.py`)."""
+
+
+@dataclass(slots=True)
+class _MeasuredState:
+    """The sizes of one replica that serves slots."""
+
+    replica: Replica
+    table: KeyTable
+    slots: int
+    used_bytes: int
+    """What its keys count for in a disk budget."""
+    page_bytes: int
+    file_bytes: int
+    reusable_bytes: int
+    evictable_keys: dict[int, int]
+    """The number of keys that may be evicted, by cache."""
+
+
+class SpaceLimiter:
+    """Computes this node's space limits, and knows those of the other nodes."""
+
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, wal: Wal, checkpointer: Checkpointer, compactor: StateCompactor
+    ) -> None:
+        self._env = env
+        self._registry = registry
+        self._wal = wal
+        self._checkpointer = checkpointer
+        self._compactor = compactor
+        self._reset()
+
+    def _reset(self) -> None:
+        """Forgets all reports and measurements."""
+        self._reports: dict[NodeId, SpaceReport] = {}
+        self._disk, self._memory = DelayedBudget(), DelayedBudget()
+        self._overheads: dict[KeyTable, PageOverhead] = {}
+        self._memory_peak_bytes = 0
+        self._announced: set[tuple[str, str]] = set()
+
+    def own_report(self) -> SpaceReport | None:
+        """Returns this node's limits, or None if it has not computed them yet."""
+        return self._reports.get(self._registry.node)
+
+    def limits_of(self, shard: ShardId, namespace: int) -> tuple[int, int]:
+        """Returns the most `(bytes, keys)` of a namespace that fit on all nodes of `shard`."""
+        size = keys = UNLIMITED
+        listed = self._registry.metadata.shards.get(shard)
+        for placed in () if listed is None else listed.replicas:
+            if (report := self._reports.get(placed.node)) is not None:
+                size = min(size, report.bytes_max.get((shard, namespace), UNLIMITED))
+                keys = min(keys, report.keys_max.get((shard, namespace), UNLIMITED))
+        return size, keys
+
+    def causes(self, namespace: int) -> list[str]:
+        """Returns the resources whose limit the namespace has reached, such as "disk of n2"."""
+        nodes = self._registry.metadata.nodes
+        return [
+            f"{resource} of {nodes[node].name}"
+            for node in sorted(self._reports.keys() & nodes.keys())
+            for resource in self._reports[node].reached.get(namespace, ())
+        ]
+
+    def tick(self) -> None:
+        """Renews this node's limits, and polls the other nodes. It is called once a second."""
+        registry = self._registry
+        if all(each.eviction is Eviction.NONE for each in registry.metadata.namespaces.by_name.values()):
+            self._reset()
+            return
+        # The file of a replica that is being verified is not open yet, and would look like another program's.
+        if not any(each.is_verifying and not each.stopped for each in registry.replicas.values()):
+            self._renew_limits()
+        self._reports = {node: each for node, each in self._reports.items() if node in registry.metadata.nodes}
+        for node in sorted(registry.metadata.nodes):
+            if node != registry.node and self._env.network.connected(node):
+                self._env.rpc.call(node, SPACE_LIMITS, None, partial(self._on_report, node))
+
+    def _on_report(self, node: NodeId, report: SpaceReport | RaftCacheError | None) -> None:
+        if isinstance(report, SpaceReport):
+            self._reports[node] = report
+
+    # --- This node's limits -------------------------------------------------------------------------------------------
+
+    def _renew_limits(self) -> None:
+        """Computes this node's report, and logs each limit when it is first reached."""
+        try:
+            replicas = [each for each in self._registry.replicas.values() if self._registry.has_state(each)]
+            files = {each: each.state.space()[0] + each.state.unused_bytes() for each in replicas}
+            states = {each.shard: self._measure(each, files[each]) for each in replicas if _serves_slots(each)}
+        except StateLost:
+            return  # The replica meets the same error at its next step.
+        self._overheads = {each.table: self._overheads[each.table] for each in states.values()}
+        report = self._reports[self._registry.node] = SpaceReport(sum([each.used_bytes for each in states.values()]))
+        self._limit_disk(report, states, sum(files.values()))
+        self._limit_memory(report, states)
+        for namespace in self._registry.metadata.namespaces.by_name.values():
+            for resource in report.reached.get(namespace.number, ()):
+                if (namespace.name, resource) not in self._announced:
+                    self._announced.add((namespace.name, resource))
+                    self._env.observer.event("space_limit_reached", namespace=namespace.name, resource=resource)
+
+    def _measure(self, replica: Replica, file_bytes: int) -> _MeasuredState:
+        """Returns the sizes of a replica, and updates its `PageOverhead`. Raises: `StateLost`."""
+        assert replica.machine is not None, f"replica {replica.replica_id} has no state to measure"
+        table, namespaces = replica.machine.table, replica.machine.namespaces
+        # The footprint of a collection includes its pages.
+        size = sum([used.record_bytes for number, used in table.usage.items() if number != PAGES])
+        pages, reusable = replica.state.space()[0], replica.state.reusable_bytes()
+        overhead = self._overheads.setdefault(table, PageOverhead(pages))
+        size += overhead.update(page_bytes=pages, footprint_bytes=size)
+        size -= sum([namespaces.usage(number).record_bytes for number in namespaces.dropped_with_keys()])
+        caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
+        slots = sum([hi - lo for lo, hi in replica.machine.ranges])
+        evictable = {number: _evictable_keys(table, number) for number in caches}
+        return _MeasuredState(replica, table, slots, size, pages, file_bytes, reusable, evictable)
+
+    def _limit_disk(self, report: SpaceReport, states: dict[ShardId, _MeasuredState], file_bytes: int) -> None:
+        """Adds the limits for the disk and for each shard's size, and requests the compactions that a short disk needs.
+        `file_bytes` is the size of all databases.
+        """
+        storage = self._env.settings.storage
+        spare = self._spare_disk_bytes(file_bytes)
+        space = file_bytes + max(0, spare)
+        largest = max(map(_file_bytes_without_quota, states.values()), default=0)
+        # A memtable's records may not be in the files yet, and evicting so few would not help a full disk.
+        measured = max(disk_budget(space, largest_file_bytes=largest), storage.memtable_bytes)
+        budget = self._disk.update(measured, used=report.used_bytes, now_ns=self._env.clock.monotonic_ns())
+        _limit_bytes(report, "disk", budget, states)
+        for shard, state in states.items():
+            # A shard cannot use the free pages of another file. On a full disk, it needs more free pages of its own.
+            reachable = state.file_bytes + max(spare, -state.file_bytes // 8)
+            _limit_bytes(report, "disk", max(reachable * 7 // 8, storage.memtable_bytes), {shard: state})
+            if storage.shard_bytes_max:
+                # Writes stop at 90 %, where records in the memtable count twice.
+                _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})
+            if state.evictable_keys and spare < space // 4:
+                self._maybe_shrink_file(state)
+
+    def _maybe_shrink_file(self, state: _MeasuredState) -> None:
+        """Gives the space of evicted keys back to the disk, once it is a quarter of the file."""
+        env, machine = self._env, state.replica.machine
+        gain_min = max(state.file_bytes // 4, env.settings.retained_bytes_min)
+        if state.file_bytes - state.used_bytes < gain_min or not env.timers.is_due(FULL_DISK_EVERY_TICKS):
+            return
+        if state.reusable_bytes >= gain_min and state.page_bytes < usable_bytes(env):
+            self._compactor.request(state.replica)
+        elif machine is not None and machine.write_back.unstored_removals:
+            # In a shard without writes, the removals would stay in the memtable, and free no page.
+            self._checkpointer.request(state.replica)
+
+    def _spare_disk_bytes(self, file_bytes: int) -> int:
+        """Returns by how much the databases may grow. The log counts with its limit, whatever its present size."""
+        env, own = self._env, self._registry.node
+        hosts = {node: entry.host_key for node, entry in self._registry.metadata.nodes.items()}
+        spare = env.disk_free() + self._wal.log_bytes - env.settings.storage.disk_free_bytes_min
+        for node, report in self._reports.items():
+            if node != own and hosts.get(node) == hosts.get(own):
+                # The nodes of one host share a disk, and must not all count on the same free space.
+                spare -= report.used_bytes // 4
+        return spare - min(env.settings.storage.log_bytes_max, max(0, file_bytes + spare) // 4)
+
+    def _limit_memory(self, report: SpaceReport, states: dict[ShardId, _MeasuredState]) -> None:
+        """Adds the limits for the memory. Keys get half of what the node can use, and leave the rest to buffers and the
+        page cache. They get less, down to a quarter of that, if the free memory nears its reserve.
+        """
+        env, reserve = self._env, self._env.settings.memory_reserve_bytes
+        used = sum(
+            [
+                usage.keys * _memory_per_key(state.table, number)
+                for state in states.values()
+                for number, usage in state.table.usage.items()
+                if not state.table.namespaces.is_dropped(number)
+            ]
+        )
+        # The heap keeps the memory of removed keys, and new keys reuse it.
+        self._memory_peak_bytes = max(self._memory_peak_bytes, used)
+        measured = self._memory_peak_bytes + env.memory_free() - reserve * 3 // 2
+        planned = ((env.settings.limits.memory_bytes_max or UNLIMITED) - reserve - PROCESS_BYTES) // 2
+        delayed = self._memory.update(measured, used=used, now_ns=env.clock.monotonic_ns())
+        budget = min(planned, max(delayed, planned // 4))
+        if budget - used > MEMORY_MARGIN_BYTES:
+            return
+        holdings = [
+            CacheHolding(shard, state.slots, number, keys * _memory_per_key(state.table, number))
+            for shard, state in states.items()
+            for number, keys in state.evictable_keys.items()
+        ]
+        for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
+            table = states[shard].table
+            keys = table.namespaces.usage(number).keys
+            limit = report.keys_max[shard, number] = keys + growth // _memory_per_key(table, number)
+            _note_if_reached(report, number, "memory", used=keys, limit=limit)
+
+
+def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[ShardId, _MeasuredState]) -> None:
+    """Lowers the byte limits in `report`, so that `states` together fit into `budget`."""
+    used, holdings = sum([each.used_bytes for each in states.values()]), []
+    if budget - used > DISK_MARGIN_BYTES:
+        return
+    for shard, state in states.items():
+        for number, keys in state.evictable_keys.items():
+            usage = state.table.namespaces.usage(number)
+            holdings.append(CacheHolding(shard, state.slots, number, usage.record_bytes * keys // max(1, usage.keys)))
+    for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
+        size = states[shard].table.namespaces.usage(number).record_bytes
+        report.bytes_max[shard, number] = min(size + growth, report.bytes_max.get((shard, number), UNLIMITED))
+        _note_if_reached(report, number, resource, used=size, limit=size + growth)
+
+
+def _note_if_reached(report: SpaceReport, namespace: int, resource: str, *, used: int, limit: int) -> None:
+    # An eviction leaves a cache a little below its limit.
+    if used > limit * 15 // 16:
+        report.reached[namespace] = sorted({resource, *report.reached.get(namespace, ())})
+
+
+def _serves_slots(replica: Replica) -> bool:
+    """Returns whether the replica's keys count. During a split, they count in either the parent or its children."""
+    return replica.machine is not None and replica.machine.is_open and bool(replica.machine.ranges)
+
+
+def _file_bytes_without_quota(state: _MeasuredState) -> int:
+    """Returns the part of the file that belongs to caches without a byte quota. Only they leave room for a copy."""
+    shares = state.table.namespaces.shares
+    sizes = {number: state.table.namespaces.usage(number).record_bytes for number in shares}
+    unlimited = sum([sizes[number] for number in state.evictable_keys if shares[number].bytes_max == UNLIMITED])
+    return state.file_bytes * unlimited // max(1, sum(sizes.values()))
+
+
+def _evictable_keys(table: KeyTable, namespace: int) -> int:
+    used, policy = table.namespaces.usage(namespace), table.eviction_policies.get(namespace)
+    if table.namespaces.evicting[namespace] is Eviction.TTL:
+        return used.expiring
+    return policy.queues.count if policy is not None and policy.complete else used.keys
+
+
+def _memory_per_key(table: KeyTable, namespace: int) -> int:
+    """Estimates the mean bytes of memory that a key of the namespace takes, once its eviction order is complete."""
+    used, policy = table.namespaces.usage(namespace), table.eviction_policies.get(namespace)
+    for_ttls = table.expiries.of(namespace).memory_bytes() // used.keys if used.expiring else 0
+    return KEY_BYTES + for_ttls + (0 if policy is None else policy.queues.memory_per_key())

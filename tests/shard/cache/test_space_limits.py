@@ -1,0 +1,243 @@
+"""A namespace with an eviction policy stays within the disks and the memory of its nodes."""
+
+import contextlib
+import random
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.shard.cache import space_budgets
+from raftcache.shard.cache.space_limits import PROCESS_BYTES
+from raftcache.shard.settings import MIB, EngineSettings
+from raftcache.statemachine.model.slots import pinned_slot
+from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.statemachine.tables.namespaces import Eviction
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.processes.cluster import Cluster
+from tests.framework.processes.ports import free_port
+from tests.framework.processes.redis_ports import port_of
+from tests.framework.resources import memory_limit, small_disk
+
+VALUE = bytes(4000)
+DISK_BYTES = 1200 << 10
+"""With a quarter for the log, this leaves space for about 220 values."""
+ABOUT_HALF = range(90, 125)
+
+
+class SmallNodes:
+    """A cluster whose last node has a disk of `disk_bytes` beyond its reserve. That node does not lead."""
+
+    def __init__(self, nodes: int = 1, **settings: Any) -> None:
+        sizes = {
+            "memtable_bytes": 8 << 10,
+            "retained_bytes_min": 32 << 10,
+            "segment_bytes": 32 << 10,
+            "log_bytes_max": 300 << 10,
+        }
+        self.nodes = InProcessCluster(nodes, **sizes | settings)
+        self.small, self.disk_bytes = self.nodes[nodes], DISK_BYTES
+        self.admin = self.nodes.make_leader(self.nodes[1]).administration.namespaces
+        self._keys = count()
+
+    def create(self, name: str, eviction: Eviction = Eviction.LRU, **limits: int) -> None:
+        administer(self.nodes, self.admin.create(name, NamespaceChange(eviction=eviction, pinned=True, **limits)))
+        self.tick(20)
+
+    def tick(self, ticks: int) -> None:
+        for _ in range(ticks):
+            if self.small.server is not None:
+                taken = file_bytes(self.small) + self.small.engine.wal.log_bytes
+                self.small.disk_free = self.nodes.settings.storage.disk_free_bytes_min + self.disk_bytes - taken
+            self.nodes.tick()
+
+    def write(self, name: str, keys: int, *, ttl_ms: int = 0) -> int:
+        """Writes new keys, none of which may be refused, and returns how many the namespace then has."""
+        number = self.nodes[1].engine.metadata.namespaces.named(name).number
+        for _ in range(keys // 2):
+            puts = [Put(b"%06d" % next(self._keys), VALUE, ttl_ms=ttl_ms, namespace=number) for _ in range(2)]
+            asked = [self.nodes.ask(self.nodes[1], put, run=False) for put in puts]
+            self.tick(1)
+            self.nodes.until(lambda asked=asked: all(each.replies for each in asked), "the replies")
+            assert [WriteResult] * 2 == [type(each.result) for each in asked]
+        return self.keys(name)
+
+    def keys(self, name: str) -> int:
+        self.tick(25)
+        return sum(share.keys for share in administer(self.nodes, self.admin.describe(name))[0].shares)
+
+    def causes(self, name: str) -> list[str]:
+        return administer(self.nodes, self.admin.describe(name))[0].limited_by
+
+
+def file_bytes(node: InProcessNode) -> int:
+    return sum(each.state.space()[0] + each.state.unused_bytes() for each in node.engine.replicas.values())
+
+
+def test_memory_limits_the_keys_of_a_cache_only() -> None:
+    """A cache keeps the keys that fit into memory, and gives way to a namespace without a policy."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2_000)
+    cluster.create("cache")
+    cluster.create("kept", Eviction.NONE)
+    assert (10, ["memory of n1"]) == (cluster.write("cache", 20), cluster.causes("cache"))
+    assert (12, 5, []) == (cluster.write("kept", 12), cluster.keys("cache"), cluster.causes("kept"))
+    assert [{"namespace": "cache", "resource": "memory"}] == cluster.small.observer.of("space_limit_reached")
+
+
+@pytest.mark.slow
+def test_a_heap_that_does_not_shrink_causes_no_more_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When another process takes memory, a cache evicts what is lacking once, though no memory becomes free."""
+    monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
+    reserve = EngineSettings().memory_reserve_bytes
+    cluster = SmallNodes(memory_bytes_max=reserve + PROCESS_BYTES + 10_000)
+    cluster.create("cache")
+    cluster.write("cache", 40)
+    cluster.small.memory_free = reserve * 3 // 2 - 950
+    cluster.tick(150)
+    assert 30 == cluster.keys("cache")
+
+
+@pytest.mark.slow
+def test_the_smallest_node_decides_even_as_a_follower_that_is_down() -> None:
+    """A follower's limit holds while it is down, evicts nothing more, and ends when it returns with a larger disk."""
+    cluster = SmallNodes(3)
+    cluster.create("cache")
+    held = cluster.write("cache", 200)
+    assert held in ABOUT_HALF
+    assert ["disk of n3"] == cluster.causes("cache")
+    cluster.small.crash()
+    assert held == cluster.write("cache", 20)
+    cluster.disk_bytes *= 10
+    cluster.small.start()
+    cluster.tick(40)
+    assert (held + 20, []) == (cluster.write("cache", 20), cluster.causes("cache"))
+
+
+@pytest.mark.slow
+def test_only_a_lasting_shortage_shrinks_a_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A foreign file costs no keys at first, also across a restart. Later the cache shrinks, but not to nothing."""
+    cluster = SmallNodes()
+    cluster.create("cache")
+    held = cluster.write("cache", 160)
+    cluster.disk_bytes = DISK_BYTES * 2 // 3
+    cluster.small.stop()
+    cluster.small.start()
+    cluster.admin = cluster.nodes.lead().administration.namespaces
+    assert held == cluster.keys("cache")
+    monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
+    cluster.tick(200)
+    assert held // 2 < cluster.keys("cache") < held * 3 // 4
+
+
+@pytest.mark.slow
+def test_a_quota_beyond_the_disk_takes_two_thirds() -> None:
+    """A cache whose quota does not fit evicts too, but leaves no room for a copy of its shard."""
+    cluster = SmallNodes()
+    cluster.create("cache", bytes_max=1 << 40)
+    assert 135 < cluster.write("cache", 220) < 150
+
+
+@pytest.mark.slow
+def test_keys_that_cannot_be_evicted_are_neither_refused_nor_delayed() -> None:
+    """Under the policy `ttl`, keys without a TTL outgrow the limit, and a few keys with a TTL still stay."""
+    cluster = SmallNodes()
+    cluster.create("cache", Eviction.TTL)
+    assert 140 == cluster.write("cache", 140)
+    assert 140 < cluster.write("cache", 30, ttl_ms=1 << 30) < 150
+
+
+@pytest.mark.slow
+def test_a_second_cache_gets_its_half_from_the_file_of_another_shard() -> None:
+    """The first cache shrinks, and its file is compacted, so that the second one can use the space."""
+    cluster = SmallNodes(shards=2)
+    cluster.create("first")
+    cluster.create("second")
+    engine = cluster.small.engine
+    numbers = [engine.metadata.namespaces.named(name).number for name in ("first", "second")]
+    assert 2 == len({engine.owner(pinned_slot(number)) for number in numbers})
+    cluster.write("first", 160)
+    for _ in range(12):
+        second = cluster.write("second", 8)
+    assert 45 < cluster.keys("first") <= second
+    assert "state_compacted" in cluster.small.observer.names()
+
+
+@pytest.mark.slow
+def test_a_policy_frees_pages_on_a_disk_that_is_full_already() -> None:
+    """Nothing is evicted from a full disk until the namespace gets a policy, and then at most a quarter."""
+    cluster = SmallNodes(memtable_bytes=64 << 10)
+    cluster.disk_bytes *= 100
+    cluster.create("cache", Eviction.NONE)
+    cluster.write("cache", 100)
+    cluster.small.engine.compactor.request(cluster.small.replica())
+    cluster.small.engine.checkpointer.request(cluster.small.replica())
+    cluster.tick(60)
+    cluster.disk_bytes = 0
+    assert 100 == cluster.keys("cache")
+    administer(cluster.nodes, cluster.admin.change("cache", NamespaceChange(eviction=Eviction.S3FIFO)))
+    cluster.tick(100)
+    assert 75 <= cluster.keys("cache") < 95
+
+
+@pytest.mark.slow
+def test_a_node_leaves_free_space_to_the_others_on_its_host() -> None:
+    """A node's limit falls when it learns that another node with data shares its host."""
+    cluster = SmallNodes(3)
+    cluster.create("cache")
+    cluster.write("cache", 40)
+    engine = cluster.small.engine
+    number = engine.metadata.namespaces.named("cache").number
+    alone, _ = engine.space_limiter.limits_of(SHARD, number)
+    engine.metadata.nodes.update({node: replace(each, host="h") for node, each in engine.metadata.nodes.items()})
+    engine.space_limiter.tick()
+    assert engine.space_limiter.limits_of(SHARD, number)[0] < alone * 19 // 20
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("resource", ["disk", "memory", "storage.shard_bytes_max"])
+def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resource: str) -> None:
+    """A pipelining client writes values of mixed sizes until the cache has been replaced, and gets no error."""
+    settings: dict[str, object] = {"listen.redis": f"127.0.0.1:{free_port()}"}
+    if resource == "disk":
+        sizes = {
+            "disk_free_bytes_min": 16,
+            "segment_bytes": 8,
+            "log_bytes_per_checkpoint": 8,
+            "trailing_log_bytes": 1,
+            "memtable_bytes": 4,
+        }
+        settings |= {f"storage.{name}": f"{size}MiB" for name, size in sizes.items()}
+    elif resource != "memory":
+        settings |= {
+            resource: "160MiB",
+            "limits.memory_bytes_max": "256MiB",
+            "limits.in_flight_bytes_max": "16MiB",
+            "limits.batch_reply_bytes_max": "8MiB",
+        }
+    key_bytes, value_bytes_max = (400, 300) if resource == "memory" else (16, 200_000)
+    draw, cluster = random.Random(1), Cluster(tmp_path, nodes=1, shards=1, settings=settings)
+    (node,) = cluster.nodes
+    with contextlib.ExitStack() as stack:
+        if resource == "disk":
+            stack.enter_context(small_disk(node.data, 260 * MIB))
+        elif resource == "memory":
+            node.prefix = stack.enter_context(memory_limit(256 * MIB)).prefix
+        stack.callback(cluster.close)
+        cluster.start()
+        client = stack.enter_context(redis.Redis(port=port_of(cluster), retry=None, socket_timeout=60))
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        for written in count(500, 500):
+            pipeline = client.pipeline(transaction=False)
+            for _ in range(500):
+                pipeline.set(draw.randbytes(key_bytes), bytes(int(value_bytes_max ** draw.random())), ex=3600)
+            pipeline.execute()
+            if written > 2 * client.dbsize():
+                break
+        info = client.info("memory")
+        assert f"{resource} of {node.name}" == info["maxmemory_limited_by"]
+        assert 32 * MIB < info["used_memory"]
+        assert 1 == node.metric("raftcache_namespace_space_limited", namespace="redis-0")
