@@ -47,7 +47,8 @@ def test_start_reads_the_data_once_and_not_on_the_event_loop(tmp_path: Path) -> 
 
         wait_until(is_ready, "the verifications", 600, poll_seconds=0.5)
         faults = loop_faults(node.process.pid) - faults
-        print(f"{disk.read_bytes} bytes were read of {size}; the event loop had {faults} faults")
-        assert LIMIT_BYTES < disk.read_bytes <= 1.2 * size
+        log_bytes = sum(path.stat().st_size for path in node.data.rglob("*")) - size
+        print(f"{disk.read_bytes} bytes were read of {size} + {log_bytes}; the event loop had {faults} faults")
+        assert LIMIT_BYTES < disk.read_bytes <= 1.1 * size + log_bytes
         assert faults < 100
         assert (SHARDS, 0) == (len(node.events("state_verified")), limit.oom_kills())

@@ -26,8 +26,8 @@ from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import Eviction
 
-STEP_RECORDS: Final = 16 * BLOCK_KEYS
-"""The number of records that one step indexes. That takes up to a few milliseconds."""
+STEP_RECORDS: Final = 4 * BLOCK_KEYS
+"""The number of records that one step indexes. That takes 0.2 ms, or 3 ms with TTLs and an eviction order."""
 
 
 class StateIndexes:

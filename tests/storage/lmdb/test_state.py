@@ -157,7 +157,7 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     """They equal those that are read from the records, and the progress rises meanwhile."""
     replica = Replica(home).bootstrap()
     for step in range(4):
-        replica.put_many({b"\n\xff%d %d" % (step, key): bytes(600) for key in range(STEP_RECORDS)})
+        replica.put_many({b"\n\xff%d %d" % (step, key): bytes(3000) for key in range(STEP_RECORDS)})
     replica.checkpoint()
     store, outcomes, percents = replica.store, list[RaftCacheError | None](), set[int]()
     store.close()
