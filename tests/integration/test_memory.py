@@ -12,7 +12,7 @@ import pytest
 from benchmarks.measure import usage
 from raftcache.config.quantities import MIB
 from raftcache.v1 import kv_pb2
-from tests.framework.processes import object_counts
+from tests.framework.costs import object_counts
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
