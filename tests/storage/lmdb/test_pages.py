@@ -25,11 +25,8 @@ def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
     """Checks every commit of a random workload with checkpoints, copies and restarts, and returns the rare cases it
     met.
     """
-    draw, path, records = (
-        Random(seed),
-        directory / DATA_FILE,
-        LmdbRecords(directory, ALWAYS_CHUNKS if seed % 4 == 3 else CONFIG),
-    )
+    config = ALWAYS_CHUNKS if seed % 4 == 3 else CONFIG
+    draw, path, records = Random(seed), directory / DATA_FILE, LmdbRecords(directory, config)
     model: Contents = {b"first": b""}
     records.put(b"first", b"")
     records.flush()
