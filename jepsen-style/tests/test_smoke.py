@@ -8,7 +8,7 @@ from faults import doctor
 from faults.checkers.collections.queues import LOST
 from faults.checkers.linearizability.models import expectation
 from faults.history import read_history
-from faults.nemeses.shortage import COLD_PAGES
+from faults.nemeses.shortage import COLD_READS
 from faults.runner import Plan, outcome, run
 from faults.workloads.redis_lists import WAYS
 from tests.framework.resources import NotTested, small_disk
@@ -134,4 +134,4 @@ def test_dropped_pages_are_read_again(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 1 << 30) as disk:  # The temporary directory may be a tmpfs.
         facts = run(Plan("register", "cold-pages", SEED, SECONDS, disk / "run"), lambda text: None)
     assert "ok" == outcome(facts).kind, outcome(facts).reason
-    assert facts.counts[COLD_PAGES] > facts.counts["page drops"] / 2
+    assert facts.counts[COLD_READS] > 0

@@ -209,15 +209,6 @@ def loop_faults(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/stat").read_text().rpartition(")")[2].split()[9])
 
 
-def loop_read_bytes(pid: int) -> int:
-    """Returns the bytes that a process's main thread has requested from disks, by faults or in advance."""
-    return _read_bytes(Path(f"/proc/{pid}/task/{pid}/io"))
-
-
 def disk_read_bytes(pid: int) -> int:
     """Returns the bytes that a process and its finished children have read from disks, by faults or in advance."""
-    return _read_bytes(Path(f"/proc/{pid}/io"))
-
-
-def _read_bytes(io: Path) -> int:
-    return int(io.read_text().partition("read_bytes:")[2].split()[0])
+    return int(Path(f"/proc/{pid}/io").read_text().partition("read_bytes:")[2].split()[0])

@@ -2,20 +2,19 @@
 
 import asyncio
 import contextlib
-import mmap
 from collections.abc import AsyncIterator
 
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
 from faults.system.disks import Loop
-from faults.system.processes import Node, became_true
-from tests.framework.resources import drop_pages, loop_read_bytes
+from faults.system.processes import CommandFailed, Node, became_true
+from tests.framework.resources import drop_pages
 
 REACTION_SECONDS = 20.0
 """How long a node may take to react. It needs about a second, but a busy machine must not fail the run."""
 POLL_SECONDS = 0.2
 MEMORY_MIB = 512
-COLD_PAGES = "cold pages read"
+COLD_READS = "disk reads for parked work"
 DROP_PAUSE_SECONDS = 0.05
 """The pause between two drops of a node's pages. A workload has so few that it soon has them all back."""
 
@@ -90,7 +89,7 @@ async def memory_full(context: NemesisContext) -> AsyncIterator[str]:
 
 
 # The scrub is off, because its reads would count too.
-@nemesis("cold-pages", needs=("page-out",), settings={"storage.scrub_bytes_per_second": 0}, reaches=(COLD_PAGES,))
+@nemesis("cold-pages", needs=("page-out",), settings={"storage.scrub_bytes_per_second": 0}, reaches=(COLD_READS,))
 async def cold_pages(context: NemesisContext) -> AsyncIterator[str]:
     """Again and again, nodes write their memtables to LMDB, and lose its pages from the page cache."""
     victims, healed = context.some(context.random.randint(1, len(context.nodes))), asyncio.Event()
@@ -104,12 +103,12 @@ async def cold_pages(context: NemesisContext) -> AsyncIterator[str]:
 
 
 async def _keep_cold(context: NemesisContext, node: Node, healed: asyncio.Event) -> None:
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Another nemesis may remove the node.
+    with contextlib.suppress(CommandFailed, FileNotFoundError, ProcessLookupError):  # The node may be removed.
         while not healed.is_set() and node.process is not None and node.up:
             # The keys of a workload are written so often that they would always be read from the memtable.
-            await node.try_command("write memtables")
+            await node.send_command("write memtables")
             await asyncio.to_thread(drop_pages, node.process.pid)
-            before = loop_read_bytes(node.process.pid)
+            before = await node.send_command("disk reads")
             await asyncio.sleep(DROP_PAUSE_SECONDS)
-            pages = (loop_read_bytes(node.process.pid) - before) // mmap.PAGESIZE
-            context.counts.update({"page drops": 1, COLD_PAGES: pages})
+            after = await node.send_command("disk reads")
+            context.counts.update({"page drops": 1, COLD_READS: after["count"] - before["count"]})

@@ -129,6 +129,9 @@ class FaultHooks:
             case "follower reads":
                 engine = self.node.engine if self.node is not None else None
                 return {"count": engine.pending.read_counts.by_follower if engine is not None else 0}
+            case "disk reads":
+                engine = self.node.engine if self.node is not None else None
+                return {"count": engine._env.prefetcher.reads if engine is not None else 0}
             case other:
                 raise ValueError(f"unknown request {other!r}")
         return {}
