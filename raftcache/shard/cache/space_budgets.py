@@ -43,7 +43,8 @@ def divide_budget(budget: int, holdings: list[CacheHolding], *, used: int) -> di
         caches.setdefault(holding.namespace, []).append(holding)
     sizes = [(sum([each.evictable_bytes for each in parts]), 1) for parts in caches.values()]
     for_caches = max(budget - used + sum([size for size, _ in sizes]), budget // CACHE_PARTS)
-    per_cache, growth = _fair_share(for_caches, sizes), {}
+    per_cache = _fair_share(for_caches, sizes)
+    growth: dict[tuple[ShardId, int], int] = {}
     for parts in caches.values():
         per_slot = _fair_share(per_cache, [(each.evictable_bytes, each.slots) for each in parts])
         growth |= {(each.shard, each.namespace): int(per_slot * each.slots) - each.evictable_bytes for each in parts}

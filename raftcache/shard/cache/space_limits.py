@@ -75,6 +75,7 @@ class SpaceLimiter:
         self._disk, self._memory = DelayedBudget(), DelayedBudget()
         self._overheads: dict[KeyTable, PageOverhead] = {}
         self._memory_peak_bytes = 0
+        self._checkpointer.log_bytes_max = self._env.settings.storage.log_bytes_max
         self._announced: set[tuple[str, str]] = set()
 
     def own_report(self) -> SpaceReport | None:
@@ -158,7 +159,11 @@ class SpaceLimiter:
         `file_bytes` is the size of all databases.
         """
         storage = self._env.settings.storage
-        spare = self._spare_disk_bytes(file_bytes)
+        spare = self._spare_disk_bytes()
+        # The log counts with its limit, whatever its present size. It needs four segments.
+        log_bytes = min(storage.log_bytes_max, max((file_bytes + spare) // 4, 4 * storage.segment_bytes))
+        self._checkpointer.log_bytes_max = log_bytes
+        spare -= log_bytes
         space = file_bytes + max(0, spare)
         largest = max(map(_file_bytes_without_quota, states.values()), default=0)
         # A memtable's records may not be in the files yet, and evicting so few would not help a full disk.
@@ -172,7 +177,7 @@ class SpaceLimiter:
             if storage.shard_bytes_max:
                 # Writes stop at 90 %, where records in the memtable count twice.
                 _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})
-            if state.evictable_keys and spare < space // 4:
+            if state.evictable_keys and spare < space // 3:
                 self._maybe_shrink_file(state)
 
     def _maybe_shrink_file(self, state: _MeasuredState) -> None:
@@ -181,14 +186,15 @@ class SpaceLimiter:
         gain_min = max(state.file_bytes // 4, env.settings.retained_bytes_min)
         if state.file_bytes - state.used_bytes < gain_min or not env.timers.is_due(FULL_DISK_EVERY_TICKS):
             return
-        if state.reusable_bytes >= gain_min and state.page_bytes < usable_bytes(env):
+        # The copy may use the disk's reserve only if that is in use already.
+        if state.reusable_bytes >= gain_min and state.page_bytes < (usable_bytes(env) or env.disk_free()):
             self._compactor.request(state.replica)
         elif machine is not None and machine.write_back.unstored_removals:
             # In a shard without writes, the removals would stay in the memtable, and free no page.
             self._checkpointer.request(state.replica)
 
-    def _spare_disk_bytes(self, file_bytes: int) -> int:
-        """Returns by how much the databases may grow. The log counts with its limit, whatever its present size."""
+    def _spare_disk_bytes(self) -> int:
+        """Returns the space that this node has for its log and for the growth of its databases."""
         env, own = self._env, self._registry.node
         hosts = {node: entry.host_key for node, entry in self._registry.metadata.nodes.items()}
         spare = env.disk_free() + self._wal.log_bytes - env.settings.storage.disk_free_bytes_min
@@ -196,7 +202,7 @@ class SpaceLimiter:
             if node != own and hosts.get(node) == hosts.get(own):
                 # The nodes of one host share a disk, and must not all count on the same free space.
                 spare -= report.used_bytes // 4
-        return spare - min(env.settings.storage.log_bytes_max, max(0, file_bytes + spare) // 4)
+        return spare
 
     def _limit_memory(self, report: SpaceReport, states: dict[ShardId, _MeasuredState]) -> None:
         """Adds the limits for the memory. Keys get half of what the node can use, and leave the rest to buffers and the

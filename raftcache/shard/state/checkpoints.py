@@ -104,6 +104,8 @@ class Checkpointer:
         self._timers = env.timers
         self._closed = False
         self.checkpoints = 0
+        self.log_bytes_max = env.settings.storage.log_bytes_max
+        """The size beyond which the log is compacted. The `SpaceLimiter` lowers it on a small disk."""
 
     @property
     def running(self) -> bool:
@@ -210,7 +212,7 @@ class Checkpointer:
 
     def _log_exceeds_limit(self) -> bool:
         """Returns whether the log exceeds `log_bytes_max`, not counting segments that can already be deleted."""
-        wal, bytes_max = self._wal, self._settings.storage.log_bytes_max
+        wal, bytes_max = self._wal, self.log_bytes_max
         return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
 
     def _oldest_segment_owner(self) -> Replica | None:

@@ -17,11 +17,12 @@ from raftcache.shard.settings import MIB, EngineSettings
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port
 from tests.framework.processes.redis_ports import port_of
 from tests.framework.resources import memory_limit, small_disk
+from tests.framework.settings import with_settings
 
 VALUE = bytes(4000)
 DISK_BYTES = 1200 << 10
@@ -36,10 +37,12 @@ class SmallNodes:
         sizes = {
             "memtable_bytes": 8 << 10,
             "retained_bytes_min": 32 << 10,
-            "segment_bytes": 32 << 10,
-            "log_bytes_max": 300 << 10,
+            "log_bytes_per_checkpoint": 64 << 10,
         }
-        self.nodes = InProcessCluster(nodes, **sizes | settings)
+        segments = {"segment_bytes": 32 << 10}
+        self.nodes = InProcessCluster(
+            nodes, settings=with_settings(SETTINGS, **sizes, **segments), **segments, **settings
+        )
         self.small, self.disk_bytes = self.nodes[nodes], DISK_BYTES
         self.admin = self.nodes.make_leader(self.nodes[1]).administration.namespaces
         self._keys = count()
@@ -195,6 +198,15 @@ def test_a_node_leaves_free_space_to_the_others_on_its_host() -> None:
     engine.metadata.nodes.update({node: replace(each, host="h") for node, each in engine.metadata.nodes.items()})
     engine.space_limiter.tick()
     assert engine.space_limiter.limits_of(SHARD, number)[0] < alone * 19 // 20
+
+
+@pytest.mark.slow
+def test_the_log_keeps_to_its_part_of_a_small_disk() -> None:
+    """A log whose own limits exceed the disk does not take the space of a cache."""
+    cluster = SmallNodes(log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=1 << 30)
+    cluster.create("cache")
+    cluster.write("cache", 120)
+    assert cluster.small.engine.wal.log_bytes < DISK_BYTES // 3
 
 
 @pytest.mark.long
