@@ -11,6 +11,8 @@ Rules of this file:
 """
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
@@ -101,6 +103,7 @@ class _KeyQueue:
         """The clients, oldest first, including the woken ones."""
         self.claimed_count = 0
         """The number of the key's elements that woken clients are expected to take."""
+        self.awaits_pages = False
 
 
 class _ShardWaiters:
@@ -110,7 +113,9 @@ class _ShardWaiters:
     that read keys raise `Unavailable` once the term has ended.
     """
 
-    def __init__(self, reader: LeaderReader) -> None:
+    def __init__(self, reader: LeaderReader, wake_later: Callable[[_KeyQueue], None]) -> None:
+        """`wake_later` gets each queue whose key is being read from the disk."""
+        self._wake_later = wake_later
         self.reader = reader
         self.nodes: dict[NodeId, _NodeWaiters] = {}
         self.queues: dict[tuple[int, bytes], _KeyQueue] = {}
@@ -168,12 +173,12 @@ class _ShardWaiters:
 
     def wake(self, queue: _KeyQueue) -> None:
         """Marks the waiters in `queue` as woken if their key has unclaimed elements, or a change that they wait for.
-        `send_wake_ups` tells their nodes. A key that is not cached is left to the next `sweep`.
+        `send_wake_ups` tells their nodes.
         """
         try:
             entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
         except NotCached:
-            self._unswept.append(queue)
+            self._wake_later(queue)
             return
         if entry is None or not entry.root:
             return
@@ -194,8 +199,8 @@ class _ShardWaiters:
     def sweep(self) -> None:
         """Checks the next `SWEPT_KEYS_MAX` keys for missed wake-ups, in round-robin order."""
         self._unswept = self._unswept or list(self.queues.values())
-        for queue in [self._unswept.pop() for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept)))]:
-            self.wake(queue)
+        for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
+            self.wake(self._unswept.pop())
 
     def send_wake_ups(self, now_ns: int) -> None:
         """Responds to each node's pending update with the ids of its woken waiters. A node with no pending update gets
@@ -259,6 +264,15 @@ class WaiterRegistry:
             self._drop(shard_id)
         shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
 
+    def _wake_later(self, shard_id: ShardId, queue: _KeyQueue) -> None:
+        if not queue.awaits_pages:
+            queue.awaits_pages = True
+            self._env.node.env.prefetcher.wait(partial(self._on_pages_loaded, shard_id, queue))
+
+    def _on_pages_loaded(self, shard_id: ShardId, queue: _KeyQueue) -> None:
+        queue.awaits_pages = False
+        self.on_written(shard_id, queue.namespace, {queue.key})
+
     def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
         """Returns the waiters of a shard that this node leads. Each term starts with none.
 
@@ -272,7 +286,8 @@ class WaiterRegistry:
                 self._drop(shard_id)
             else:
                 return shard
-        shard = _ShardWaiters(LeaderReader(self._env.node.require_engine(), shard_id, now_ns))
+        reader = LeaderReader(self._env.node.require_engine(), shard_id, now_ns)
+        shard = _ShardWaiters(reader, partial(self._wake_later, shard_id))
         self._shards[shard_id] = shard
         self._keep_ticking()
         return shard

@@ -131,11 +131,11 @@ class LuaInterpreter:
         while skipped < len(self._users):
             user, scripts = next(iter(self._users.items()))
             self._users.move_to_end(user)
-            if self._can_serve(scripts):
-                self._serve(user, scripts)
-                skipped = 0
-            else:
+            if not self._can_serve(scripts):
                 skipped += 1
+                continue
+            self._serve(user, scripts)
+            skipped = 0
             if self._users and self._budget.spent():
                 self._schedule()
                 break

@@ -100,7 +100,7 @@ def test_a_suspended_read_sees_one_version_of_its_collection() -> None:
 @pytest.mark.parametrize("command", ["HINCRBY hash k7 1", script(SUM, "k0")], ids=["command", "script"])
 def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> None:
     """It has no effect, and leaves no memory and no stack behind."""
-    wire = filled(settings=RedisSection(deadline_ms=2_000))
+    wire = filled(settings=RedisSection(deadline_ms=2_000, turn_us=0))
     servers = wire.servers
     make_cold(servers.nodes)
     with servers.nodes[1].page_cache.hanging():
@@ -110,3 +110,20 @@ def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> Non
         assert 0 == servers.by_node[servers.nodes[1]].env.gateway.in_flight.bytes
         assert [] == [each for each in gc.get_objects() if type(each) is _CommandStack and not each.dead]
     assert [b"1", b"1"] == wire.pipeline("HGET hash k7", "GET k0")
+
+
+def test_a_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
+    """The key has left the memtable and the cache right after its write. No tick is needed."""
+    servers = RedisServers(1, kind="pinned", memtable_bytes=1)
+    node = servers.nodes[1]
+    blocked, writer = servers.connect(node), servers.connect(node)
+    blocked.send("BLPOP jobs 0")
+    make_cold(servers.nodes)
+    executor = servers.by_node[node]._executor
+    on_written, written = executor.on_written, []
+    executor.on_written = lambda *arguments: written.append(arguments)
+    writer.call("RPUSH jobs first")
+    node.page_cache.drop()
+    on_written(*written[0])
+    servers.nodes.run()
+    assert b"first" in blocked.received
