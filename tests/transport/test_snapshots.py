@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -18,7 +19,7 @@ from raftcache.net import dial
 from raftcache.raft.messages import Configuration, InstallSnapshot, TimeoutNow
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import ConnectionPurpose
-from raftcache.transport.snapshots import SNAPSHOT_BEGIN, SnapshotBegin
+from raftcache.transport.snapshots import SNAPSHOT_BEGIN, SnapshotBegin, SnapshotReceiver
 from tests.framework.network.message_strategies import install_snapshots, shards, u64
 from tests.framework.network.peers import FAST, ManualPeer, Node, Rig, heartbeat, listen_manually, manual_identity, rig
 from tests.framework.network.snapshots import CHUNK_BYTES, SHARD, TWO, Receiver, Source, offer, transfer
@@ -388,3 +389,11 @@ def test_beginning_with_an_impossible_configuration_is_refused() -> None:
     begin.message.meta = replace(begin.message.meta, configuration=Configuration(learners=(ReplicaId(1),)))
     with pytest.raises(ProtocolError, match="no voters"):
         SNAPSHOT_BEGIN.decode(SNAPSHOT_BEGIN.encode(begin))
+
+
+def test_time_for_a_verification_grows_with_the_snapshot() -> None:
+    """No size is too large for a receiver that verifies a megabyte per second."""
+    receiver = SnapshotReceiver(Mock(), TWO, Mock())
+    receiver.on_frame(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), 10**11)))
+    receiver._verifying = True
+    assert receiver.timeout_ms(Mock(snapshot_verify_ms=1)) > 10**8

@@ -43,7 +43,9 @@ CATCH_UP_NS: Final = 10_000 * NS_PER_MS
 another replica.
 """
 STUCK_NS: Final = 60_000 * NS_PER_MS
-"""A copy fails if its flush or a read of it makes no progress for this long, and the backup uses another replica."""
+"""A copy fails if a read of it makes no progress for this long, and the backup uses another replica."""
+FLUSH_NS_PER_BYTE: Final = 20_000
+"""A flush may take `STUCK_NS`, and this long for each byte of the memtable. That allows 5 ms for a cold small record."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +62,11 @@ class HeldBackupCopy:
     """Since when reads have found no progress, or 0 if the last one has."""
     outcome: BackupReader | RaftCacheError | None = None
     """The retained state, the error with which it failed, or None while it is pending."""
+
+    @property
+    def is_retained(self) -> bool:
+        """Whether the state was captured, and has not been given up since."""
+        return isinstance(self.outcome, BackupReader) and self.outcome.is_open
 
 
 class BackupCopies:
@@ -100,7 +107,7 @@ class BackupCopies:
 
     def notices(self) -> list[str]:
         """Returns a notice for `raftcache status` if an unfinished backup holds copies on this node."""
-        shards = ", ".join([str(shard) for shard in sorted({shard for _, shard in self._held})])
+        shards = ", ".join(map(str, sorted({shard for (_, shard), held in self._held.items() if held.is_retained})))
         return [f"an unfinished backup keeps the shards {shards} from reusing disk space"] if shards else []
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -177,11 +184,12 @@ class BackupCopies:
             if self._copying is not None or held.outcome is not None:
                 continue
             replica = held.replica
-            if not self._registry.has_state(replica):
+            if replica.machine is None or not self._registry.has_state(replica):
                 self._fail(held, "its replica here is not running")
             elif replica.raft.applied >= held.index_min:
                 self._copying = held
-                self._copy_due_ns = self._clock.monotonic_ns() + STUCK_NS
+                flush_ns = STUCK_NS + FLUSH_NS_PER_BYTE * replica.machine.write_back.unstored_bytes
+                self._copy_due_ns = self._clock.monotonic_ns() + flush_ns
                 self._flusher.flush(replica, partial(self._on_flushed, backup, held))
             elif self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
                 self._fail(held, "its replica here lags behind the leader")

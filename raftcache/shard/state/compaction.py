@@ -76,7 +76,11 @@ class StateCompactor:
         replica, snapshot, due = self._replica, self._snapshot, self._env.timers.is_due(BEGIN_EVERY_TICKS)
         if replica is None:
             if due and (waiting := self._requested or self._due):
-                self._begin(self._registry.replicas.get(waiting.pop()))
+                chosen = self._registry.replicas.get(waiting.pop())
+                if chosen is not None and chosen.state.state_copies.streams:
+                    waiting.add(chosen.replica_id)
+                else:
+                    self._begin(chosen)
         elif not self._registry.has_state(replica) or replica.log.start_index > self._index:
             self._end()
         elif snapshot is None or replica.state.state_copies.streams:
@@ -92,9 +96,6 @@ class StateCompactor:
         """Starts to copy the checkpoint of `replica`, unless the replica has stopped or is gone."""
         checkpoint = replica.log.snapshot() if replica is not None else None
         if replica is None or checkpoint is None or not self._registry.has_state(replica):
-            return
-        if replica.state.state_copies.streams:
-            self._due.add(replica.replica_id)
             return
         self._replica, self._index = replica, checkpoint.index
         try:

@@ -83,6 +83,7 @@ class _Transfer:
     """None for a backup, which keeps no log."""
     streams: list[_PacedStream] = field(default_factory=list)
     read_bytes: int = 0
+    is_stalled: bool = False
 
     @property
     def is_short(self) -> bool:
@@ -135,7 +136,7 @@ class WritePacer:
 
     def notices(self) -> list[str]:
         """Returns a notice for `raftcache status` if this node slows writes."""
-        short = any(transfer.is_short for transfer in self._transfers.values())
+        short = any(transfer.is_short and not transfer.is_stalled for transfer in self._transfers.values())
         return ["it slows writes, so that its disk space lasts until a snapshot or backup is sent"] if short else []
 
     def tick(self) -> None:
@@ -160,6 +161,7 @@ class WritePacer:
     def _limits_for(self, transfer: _Transfer, disk_room: int, sharers: int) -> list[tuple[Replica, int]]:
         """Updates the allowances of `transfer`, and returns the bytes of requests that they allow in the next tick."""
         progress, stalled = transfer.advance(self._env.timers.now)
+        transfer.is_stalled = stalled
         limits = []
         for paced in transfer.streams:
             if transfer.log is not None and paced.stream.is_complete:

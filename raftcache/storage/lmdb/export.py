@@ -6,7 +6,7 @@ The child does all reading, so cold pages, damaged pages and a disk that hangs a
 import threading
 
 from raftcache.errors import Corruption
-from raftcache.storage.fs.child_process import NICE, ChildProcess
+from raftcache.storage.fs.child_process import ChildProcess
 from raftcache.storage.fs.mirrored import unseal
 from raftcache.storage.lmdb import export_commit
 from raftcache.storage.lmdb.export_commit import DAMAGED, FRAME, INTACT
@@ -58,9 +58,9 @@ class LmdbExport:
             if timeout_ms and MetaPage(self._root).is_small:
                 export_commit.export(self._path, self._root, self._backup_offset, self._frames.extend)
                 return
-            # A shard lacks a replica until its snapshot has arrived, so that does not yield the CPU to clients.
-            offset, nice = ("", 0) if self._backup_offset is None else (str(self._backup_offset), NICE)
-            self._child = ChildProcess(export_commit.__name__, self._path, self._root.hex(), offset, nice=nice)
+            offset = "" if self._backup_offset is None else str(self._backup_offset)
+            # Writes may wait for the export, so it must not yield the CPU to them.
+            self._child = ChildProcess(export_commit.__name__, self._path, self._root.hex(), offset, nice=0)
         self._frames += self._child.read(READ_BYTES, timeout_ms=timeout_ms)
 
     def close(self) -> None:

@@ -119,3 +119,15 @@ def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: b
     nodes.tick(2 * FULL_DISK_EVERY_TICKS)
     assert isinstance(nodes.put(node, KEY).result, WriteResult if resumes else StorageFull)
     assert "state_compacted" not in node.observer.names()
+
+
+def test_compaction_waits_for_a_stream() -> None:
+    """The switch would end a backup, which has no other replica to turn to here."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    stream = node.replica().state.open_snapshot()
+    node.engine.compactor.request(node.replica())
+    nodes.tick(60)
+    assert stream.is_open
+    stream.close()
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")

@@ -13,7 +13,7 @@ from raftcache.shard.state import write_pacer
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.state.commit_stream import SnapshotReader
 from tests.framework.fakes.state import PagedExport
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
 
 PIECES = 40
 """A transfer reads one piece in each tick."""
@@ -154,6 +154,7 @@ def test_stalled_backup_client_neither_holds_writes_nor_fills_the_disk(nodes: Bu
     assert 6 * CLIENTS == nodes.load(6)
     with pytest.raises(PreconditionFailed, match="not read for a while"):
         read()
+    assert [] == nodes.follower.engine.write_pacer.notices() + nodes.follower.engine.backups.notices()
     assert "disk_low" not in nodes.follower.observer.names()
 
 
@@ -175,3 +176,15 @@ def test_limit_ends_with_the_node_that_has_set_it(nodes: BusyCluster) -> None:
     nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
     assert 0 == nodes.load(PACE_TICKS - 1)
     assert nodes.load(3) >= 2 * CLIENTS
+
+
+@pytest.mark.slow
+def test_rate_limit_of_a_move_gives_way_to_slowed_writes(nodes: BusyCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At a low rate the snapshot would count as stalled, and never arrive."""
+    administer(nodes, nodes.leader.administration.change_setting("jobs.bytes-per-second", "1MiB"))
+    nodes.begin_snapshot()
+    listed = nodes.leader.engine.metadata.shards[SHARD]
+    monkeypatch.setattr(type(listed), "receiving_nodes", lambda _: [nodes.follower.node])
+    assert nodes.paces[-1]() > 0
+    nodes.load(20)
+    assert 0 == nodes.paces[-1]()
