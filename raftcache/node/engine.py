@@ -171,6 +171,7 @@ class Engine:
         self.snapshots = SnapshotTransfers(
             env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
         )
+        self.leader_transfers.is_sending = self.snapshots.is_sending
         self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
         self.checkpointer = Checkpointer(
             env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher

@@ -8,6 +8,8 @@ Rules of this file:
 - in the first two cases the other node is first asked for its `PeerHealth`. If every disk is full or slow, each
   leadership stays, because it would go round in circles and no client would get a reply;
 - no leadership is shed to a replica that is about to leave its group;
+- a leader in the middle of a snapshot stays unless its node is full, stuck or drained. The next one would start over,
+  and sending may be what slows the disk;
 - a leadership goes to the preferred replica only if the log there is not much slower than here (`log_latency`).
 """
 
@@ -82,6 +84,8 @@ class LeaderTransfers:
         once or when clients have dropped their copies.
         """
         self._prepare = prepare
+        self.is_sending: Callable[[Replica], bool] = lambda _: False
+        """Returns whether a leader is in the middle of a snapshot. The engine sets it."""
         self.draining = False
         """Whether this node is shutting down, and so transfers all its leaderships away."""
         self._env = env
@@ -263,7 +267,7 @@ class LeaderTransfers:
         """Returns whether `replica` has led for `LEAD_NS_MIN`, the preferred replica is caught up, and no membership
         change or transfer is in progress.
         """
-        if not replica.is_leader or shard.change is not None or not shard.replicas:
+        if not replica.is_leader or shard.change is not None or not shard.replicas or self.is_sending(replica):
             return False
         preferred = shard.replicas[0].replica
         # After a failed attempt, wait as long again: writes stall during each one.
@@ -333,7 +337,10 @@ class LeaderTransfers:
         if not any(self._is_better_node(self._health_monitor.peers.get(node, ASSUMED_HEALTH)) for node in others):
             return
         offered: Counter[NodeId] = Counter()
+        may_stay = self.accepts_leadership and self._latency.current_ns() < STUCK_NS
         for replica in self._registry.replicas.values():
+            if may_stay and self.is_sending(replica):
+                continue
             if replica.is_leader and replica.raft.lead_transferee == NO_REPLICA:
                 # Voters that have failed to take over come last: one may need a snapshot from the disk that hangs. Rotate
                 # the first choice among the others, or the node that responds first would get all leaderships.

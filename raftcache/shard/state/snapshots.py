@@ -78,6 +78,12 @@ class SnapshotTransfers:
         """Returns the log indexes of the snapshots that the replica is sending."""
         return [reader.meta.index for sender, reader in self._outgoing.values() if sender == replica.replica_id]
 
+    def is_sending(self, replica: Replica) -> bool:
+        """Returns whether the replica has sent so much of a snapshot that starting over would be costly."""
+        return any(
+            key == replica.replica_id and each.read_bytes > COSTLY_BYTES for key, each in self._outgoing.values()
+        )
+
     def failures(self) -> dict[ShardId, str]:
         """Returns a message for each shard whose snapshot this node has lately been unable to make or to receive."""
         return {shard: message for shard, (message, _, _) in self._failures.items()}

@@ -43,9 +43,13 @@ class CommitStream:
         if self.is_open:
             self.is_open = False
             if not self.is_complete:
-                self.error = self.error or Unavailable(reason)
+                self._fail(Unavailable(reason))
             self._export.close()
             self._retained.release()
+
+    def _fail(self, error: RaftCacheError) -> None:
+        """Keeps only the first error: after `close`, a reading thread may take overwritten pages for damage."""
+        self.error = self.error or error
 
     def _read(self, timeout_ms: int) -> bytes:
         """Returns the next bytes, or none if they are not ready or the stream is complete. Raises: `error`."""
@@ -58,10 +62,9 @@ class CommitStream:
                 data, self.is_complete = piece.data, piece.verified is not None
                 self.read_bytes += piece.read_bytes
             except RaftCacheError as error:
-                # After `close` the commit's pages may be overwritten, which is no damage.
-                self.error = self.error or error
+                self._fail(error)
             except OSError as error:
-                self.error = self.error or Unavailable(f"the state cannot be read: {error}")
+                self._fail(Unavailable(f"the state cannot be read: {error}"))
         if self.error is not None:
             raise self.error
         return data

@@ -7,9 +7,10 @@ import pytest
 
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ShardId
+from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.write_gates import PACE_TICKS
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest
-from raftcache.shard.state import write_pacer
+from raftcache.shard.state import snapshots, write_pacer
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.state.commit_stream import SnapshotReader
 from tests.framework.fakes.state import PagedExport
@@ -188,3 +189,20 @@ def test_rate_limit_of_a_move_gives_way_to_slowed_writes(nodes: BusyCluster, mon
     assert nodes.paces[-1]() > 0
     nodes.load(20)
     assert 0 == nodes.paces[-1]()
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_sender_keeps_its_leadership_unless_it_is_stuck(nodes: BusyCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sending slows a disk, so each leader would hand over in turn, and no snapshot would ever arrive."""
+    monkeypatch.setattr(snapshots, "COSTLY_BYTES", 0)
+    nodes.begin_snapshot()
+    nodes.leader.replica().state.state_copies.streams[0].read_file()
+    latency = nodes.leader.engine.log.latency
+    monkeypatch.setattr(type(latency), "is_slow", lambda each: each is latency)
+    monkeypatch.setattr(type(latency), "current_ns", lambda each: STUCK_NS - 1 if each is latency else 0)
+    nodes.tick(20)
+    assert nodes.leader.leads()
+    monkeypatch.setattr(type(latency), "current_ns", lambda each: STUCK_NS if each is latency else 0)
+    nodes.tick(20)
+    assert not nodes.leader.leads()
