@@ -1,0 +1,130 @@
+"""Real nodes on small disks: repair and replacement need no room for a second copy of the data."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import grpc
+import pytest
+
+from raftcache.config.quantities import MIB
+from raftcache.v1 import kv_pb2
+from tests.framework.processes.checked_writers import Writers, lost
+from tests.framework.processes.cluster import Cluster, Node, wait_until
+from tests.framework.processes.operator import operate
+from tests.framework.resources import small_disk
+
+pytestmark = pytest.mark.long
+
+DISK_BYTES = 200 * MIB
+VALUE_BYTES = 250_000
+SETTINGS: dict[str, object] = {
+    "storage.disk_free_bytes_min": "16MiB",
+    "storage.segment_bytes": "8MiB",
+    "storage.log_bytes_per_checkpoint": "2MiB",
+    "storage.trailing_log_bytes": "1MiB",
+    "storage.memtable_bytes": "4MiB",
+}
+
+
+def mount(disks: ExitStack, node: Node, size_bytes: int) -> None:
+    node.data.mkdir(parents=True)
+    disks.enter_context(small_disk(node.data, size_bytes))
+
+
+@contextmanager
+def on_small_disks(root: Path) -> Iterator[tuple[Cluster, ExitStack]]:
+    """Yields three running nodes with two shards, and the stack that unmounts their disks."""
+    cluster = Cluster(root, shards=2, settings=SETTINGS)
+    with ExitStack() as disks:
+        try:
+            for node in cluster.nodes:
+                mount(disks, node, DISK_BYTES)
+            cluster.start()
+            yield cluster, disks
+        finally:
+            cluster.close()
+
+
+def put(cluster: Cluster, written: dict[bytes, bytes], number: int) -> bool:
+    """Writes a large value and notes it in `written`. Returns False if the write fails."""
+    key, value = b"large %d" % number, os.urandom(VALUE_BYTES)
+    written.pop(key, None)
+    with suppress(grpc.RpcError):
+        cluster.kv(next(each for each in cluster.nodes if each.running)).Put(
+            kv_pb2.PutRequest(key=key, value=value), timeout=20
+        )
+        written[key] = value
+    return key in written
+
+
+def fill(cluster: Cluster, share: float) -> dict[bytes, bytes]:
+    """Writes until the states take this share of the first disk, and returns what was written."""
+    written: dict[bytes, bytes] = {}
+    wanted = share * shutil.disk_usage(cluster.nodes[0].data).total / VALUE_BYTES
+    wait_until(lambda: put(cluster, written, len(written)) and len(written) >= wanted, "the data")
+    return written
+
+
+def leave_free(node: Node, free_bytes: int) -> None:
+    """Takes the rest of the node's disk, as another program would."""
+    with (node.data / "ballast").open("ab", buffering=0) as file, suppress(OSError):
+        while (excess := shutil.disk_usage(node.data).free - free_bytes) > 0:
+            os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), max(4096, excess // 2))
+
+
+def codes(cluster: Cluster) -> list[str]:
+    return [finding.code for finding in cluster.info().findings]
+
+
+def assert_kept(cluster: Cluster, written: dict[bytes, bytes]) -> None:
+    assert [] == [key for key, value in written.items() if lost(cluster, {key: value})]
+
+
+def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_path: Path) -> None:
+    """Neither of its two shards fits twice. The status and the alert's metric warn of the low space."""
+    with on_small_disks(tmp_path) as (cluster, _):
+        first, _, follower = cluster.nodes
+        assert "disk_short" not in codes(cluster)
+        written = fill(cluster, 0.62)
+        wait_until(cluster.caught_up, "all replicas")
+        follower.kill()
+        for number in range(100):
+            wait_until(lambda number=number: put(cluster, written, number), "a write")
+        for node in cluster.nodes:
+            leave_free(node, shutil.disk_usage(node.data).total // 5)
+        with Writers(cluster, threads=2, value_bytes=1000, pace_seconds=0.02) as writers:
+            follower.start()
+            wait_until(lambda: cluster.info().healthy, "the follower", poll_seconds=0.5)
+        assert follower.events("state_discarded")
+        assert not [error for error in writers.errors if "RESOURCE_EXHAUSTED" in error]
+        assert "disk_short" in codes(cluster)
+        assert first.metric("raftcache_node_disk_lacking_bytes") > 0
+        first.kill()
+        wait_until(lambda: put(cluster, written, 0), "a write that needs the follower")
+        assert_kept(cluster, written | writers.acknowledged)
+
+
+@pytest.mark.parametrize("to_the_last_byte", [False, True])
+def test_full_cluster_moves_to_larger_disks(tmp_path: Path, to_the_last_byte: bool) -> None:
+    """`node replace` works while all nodes refuse writes, even if another program has taken their reserves."""
+    with on_small_disks(tmp_path) as (cluster, disks):
+        old, written = list(cluster.nodes), fill(cluster, 0.1 if to_the_last_byte else 0.6)
+        for node in old if to_the_last_byte else ():
+            leave_free(node, 0)
+        wait_until(lambda: not put(cluster, written, len(written)), "a refused write")
+        for node in old:
+            leave_free(node, 0 if to_the_last_byte else 6 * MIB)
+        wait_until(lambda: codes(cluster).count("disk_full") == 3, "all disks to be full")
+        for node in old:
+            for each in old:
+                leave_free(each, 0 if to_the_last_byte else 6 * MIB)
+            mount(disks, new := cluster.add_node(), 3 * DISK_BYTES // 2)
+            new.start()
+            operate(cluster, "node", "replace", node.name, new.peer_address, "--force", "--wait")
+            node.kill()
+        wait_until(lambda: put(cluster, written, len(written)), "a write")
+        wait_until(lambda: cluster.info().healthy, "a healthy cluster")
+        assert_kept(cluster, written)
