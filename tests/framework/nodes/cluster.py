@@ -486,10 +486,10 @@ class InProcessCluster:
         node.start()
         return node
 
-    def init(self, shards: int, *, feature_level: int = BASE) -> ClusterMetadata:
+    def init(self, shards: int, *, feature_level: int = BASE, replicas: int = 3) -> ClusterMetadata:
         """Initialises all nodes as one cluster that makes no automatic splits, and returns its first metadata."""
         entries = [node.server.entry for node in self if node.server is not None]
-        plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level)
+        plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level, replicas=replicas)
         plan = replace(plan, settings=replace(plan.settings, split=False))
         for node in self:
             assert node.server is not None

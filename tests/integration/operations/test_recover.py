@@ -167,6 +167,18 @@ def test_refused_state_is_the_last_resort(disks: list[Path]) -> None:
     assert (VALUES, "") == recovered(disks[2], disks[0])
 
 
+def test_discarded_state_is_not_taken_for_damage(disks: list[Path]) -> None:
+    """Its replica's log still helps to prove that the other survivor has every write."""
+    for directory in map(str, disks[2].glob("replicas/*")):
+        manifest, _ = read_manifest(OsDisk(), directory)
+        assert manifest is not None
+        write_manifest(OsDisk(), directory, msgspec.structs.replace(manifest, outdated=True))
+        shutil.rmtree(manifest.database_directory(directory))
+    assert {"its state"} == {report.lost for report in DataDirectoryCheck(str(disks[2])).replicas}
+    assert "no survivor has a state" in " ".join(run(disks[2], "--dry-run").stdout.split())
+    assert (VALUES, "") == recovered(disks[2], disks[0])
+
+
 def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
     """No backup is written in a dry run, without a confirmation, from two clusters, or while a node runs."""
     to = ("--to", tmp_path / "backup")

@@ -9,14 +9,15 @@ from raftcache.errors import StorageFull
 from raftcache.ids import Index, ShardId
 from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
-from tests.framework.nodes.replica_state import KEY, restart_without_state, value
+from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_without_state, value
 
 STATE_BYTES = 30_000
 
 
 def filled(voters: int = 3, *, shards: int = 1) -> InProcessCluster:
     """Returns a cluster that node 1 leads, in which each shard has a checkpoint of about `STATE_BYTES` everywhere."""
-    nodes = InProcessCluster(voters, shards=shards, disk_free_bytes_min=0)
+    nodes = InProcessCluster(voters, init=False, disk_free_bytes_min=0)
+    nodes.init(shards, replicas=voters)
     for shard in range(shards + 1):
         nodes.make_leader(nodes[1], ShardId(shard))
     for number in range(10 * shards):
@@ -90,6 +91,7 @@ def test_outdated_follower_restores_the_quorum_while_the_third_node_is_down() ->
     assert (1, b"new") == (discards(nodes[3]), value(nodes, nodes[3]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", [False, True])
 def test_next_leader_takes_over_from_a_sender_that_dies(deleted: bool) -> None:
     """The follower votes, but acknowledges nothing without a state, even after a restart."""
@@ -109,6 +111,34 @@ def test_next_leader_takes_over_from_a_sender_that_dies(deleted: bool) -> None:
         start()
     nodes.until(nodes.caught_up, "the snapshot")
     assert b"new" == value(nodes, nodes[3])
+
+
+def test_sender_that_turns_out_to_be_damaged_is_replaced() -> None:
+    """The third voter's state repairs both."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes[3].start()
+    nodes.until(lambda: bool(discards(nodes[3])), "the discard")
+    damage_checkpoint(nodes[1])
+    nodes.until(nodes.caught_up, "both snapshots")
+    assert nodes[1].observer.of("snapshot_installed")
+    assert b"new" == value(nodes, nodes[3])
+
+
+@pytest.mark.slow
+def test_two_of_five_voters_discard_at_once_and_two_others_die() -> None:
+    """The one remaining state has every write."""
+    nodes = filled(5)
+    nodes[4].crash()
+    outdate(nodes, nodes[5])
+    limit_disk(nodes[4])
+    nodes[4].start()
+    nodes[5].start()
+    nodes.until(lambda: nodes[4].replica().has_lost_state and nodes[5].replica().has_lost_state, "both discards")
+    nodes[1].crash()
+    nodes[2].crash()
+    nodes.until(nodes.caught_up, "both snapshots")
+    assert b"new" == value(nodes, nodes[4])
 
 
 def test_leader_learns_the_commit_index_from_a_follower_without_a_state() -> None:
@@ -209,6 +239,7 @@ def test_two_transfers_do_not_count_on_the_same_space() -> None:
         second.add(b"\0")
 
 
+@pytest.mark.slow
 def test_several_outdated_shards_catch_up_on_one_disk() -> None:
     """None of their snapshots fits at first."""
     nodes = filled(shards=3)
@@ -222,7 +253,7 @@ class PowerCut(BaseException):
     """Ends the node at a disk operation. Nothing but the test catches it."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_receiver_survives_a_power_cut_at_every_step() -> None:
     """It never takes its own discard for damage, and catches up."""
     for step in count():
