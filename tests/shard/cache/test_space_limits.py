@@ -149,7 +149,7 @@ def test_keys_that_cannot_be_evicted_are_neither_refused_nor_delayed() -> None:
     """Under the policy `ttl`, keys without a TTL outgrow the limit, and a few keys with a TTL still stay."""
     cluster = SmallNodes()
     cluster.create("cache", Eviction.TTL)
-    assert 140 == cluster.write("cache", 140)
+    assert (140, 0) == (cluster.write("cache", 140), cluster.small.engine.evictions.stalls)
     assert 140 < cluster.write("cache", 30, ttl_ms=1 << 30) < 150
 
 
