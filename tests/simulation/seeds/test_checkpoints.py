@@ -6,6 +6,7 @@ import pytest
 
 from tests.simulation.faults.plan import checkpointing, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
+from tests.simulation.zoo import BUGS
 
 
 @pytest.mark.slow
@@ -44,3 +45,32 @@ def test_stream_outlasts_the_checkpoints_of_its_sender() -> None:
     draw = partial(targeted, name="busy senders")
     plan = assert_caught("stream_retains_nothing", draw, by="streamed pages", first_seed=2)
     assert_passes_with({"snapshot_installed"}, draw, first_seed=plan.seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plan", "events"),
+    [
+        ("no room", {"intact states discarded", "fault at split step: receiving", "fault: crash at write"}),
+        ("no room for repairs", {"damaged states discarded"}),
+    ],
+)
+def test_states_are_discarded_and_nothing_is_lost(plan: str, events: set[str]) -> None:
+    """Every invariant holds, although the sender dies midway and the receiver crashes."""
+    assert_passes_with(events, partial(targeted, name=plan))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "invariant", "first_seed"),
+    [
+        ("acknowledges_after_discard", "state on a quorum", 1),
+        ("discard_not_stored", "discarded state", 1),
+        ("discard_trusts_the_sender", "last copies", 3),
+        ("never_discards", "convergence", 3),
+    ],
+)
+def test_a_broken_discard_is_caught(bug: str, invariant: str, first_seed: int) -> None:
+    """Each deliberate bug violates the expected invariant within a few seeds."""
+    assert_caught(bug, partial(targeted, name=BUGS[bug].habitat), by=invariant, first_seed=first_seed)
