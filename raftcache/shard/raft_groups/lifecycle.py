@@ -427,7 +427,7 @@ class ReplicaLifecycle:
         next call deletes it.
         """
         try:
-            if replica.machine is None and replica.has_lost_state:
+            if replica.machine is None and not replica.is_verifying:
                 self._observer.event("state_discarded", shard=replica.shard, bytes=replica.state.file_bytes())
                 replica.state.discard()
                 return

@@ -8,8 +8,8 @@ import pytest
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ShardId
 from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
-from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_without_state, value
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, change
+from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_verifying, restart_without_state, value
 
 STATE_BYTES = 30_000
 
@@ -251,6 +251,32 @@ def test_several_outdated_shards_catch_up_on_one_disk() -> None:
 
 class PowerCut(BaseException):
     """Ends the node at a disk operation. Nothing but the test catches it."""
+
+
+@pytest.mark.slow
+def test_learner_that_crashes_before_its_log_names_its_first_snapshot_gets_another() -> None:
+    """It then has a database and an empty log, so its Raft core does not know that a state is lost."""
+    nodes = filled()
+    node = nodes.add()
+    administer(nodes, nodes[1].administration.node_join(node.address))
+    nodes.hold_snapshots = True
+    change(nodes, nodes[1], "add", node)
+    nodes.until(lambda: bool(nodes.held_snapshots), "the offer")
+
+    def cut_power(operation: str, path: str) -> None:
+        if "/log/" in path and node.observer.of("snapshot_installed"):
+            raise PowerCut
+
+    node.disk.before_step, nodes.hold_snapshots = cut_power, False
+    nodes.held_snapshots.pop()()
+    with pytest.raises(PowerCut):
+        nodes.tick(30)
+    node.disk.before_step = None
+    limit_disk(node)
+    restart_verifying(node)
+    nodes.until(lambda: bool(discards(node)), "the discard")
+    node.disk.clear_faults()
+    nodes.until(nodes.caught_up, "the snapshot")
 
 
 @pytest.mark.long
