@@ -220,6 +220,8 @@ class SnapshotTransfers:
         except RaftCacheError as error:
             self._note_failure(shard, "receive", error)
             raise
+        if replica.has_lost_state:
+            self._failures.pop(shard, None)  # It may have made room since.
         incoming = self._incoming[message.to] = IncomingSnapshot(self, replica, message, file, size)
         return incoming
 

@@ -195,6 +195,16 @@ def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> obje
     return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size)
 
 
+def test_lack_of_room_is_not_reported_once_the_transfer_has_begun() -> None:
+    """The discard has ended it."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes[3].start()
+    nodes.until(lambda: bool(discards(nodes[3])), "the discard")
+    offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
+    assert {} == nodes[3].engine.snapshots.failures()
+
+
 def test_state_stays_if_the_follower_catches_up_while_it_asks() -> None:
     """It may have acknowledged the snapshot's last entry meanwhile."""
     nodes = filled()
