@@ -219,7 +219,7 @@ def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
     of = admin_pb2.CopyOf(backup=begun.id, shard=1, node=begun.shards[1].source.node)
     old.admin(old.nodes[0]).ReleaseCopy(admin_pb2.ReleaseCopyRequest(of=of))
     command(old, "backup", "save", archive.url, "--resume")
-    assert begun.parts[0] not in archive.manifest().parts
+    assert begun.shards[1].parts[0] not in archive.manifest().parts
     assert KEYS.items() <= content(tmp_path).items()
 
 
