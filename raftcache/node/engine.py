@@ -473,11 +473,13 @@ class Engine:
 
     def _has_work(self, replica: Replica) -> bool:
         """Returns whether another turn would let the replica apply entries, serve reads or start requests."""
-        if replica.can_make_progress():
-            return True
         if self._is_parked(replica):
-            return replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
-        return bool(replica.unapplied) or replica.raft.log.can_apply() or replica.reads.can_serve()
+            can_read = replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
+            return (
+                can_read or replica.reads.can_start_round() or (replica.writes.can_propose() and not self.log.syncing)
+            )
+        has_entries = bool(replica.unapplied) or replica.raft.log.can_apply()
+        return has_entries or replica.reads.can_serve() or replica.can_make_progress()
 
     def _maybe_apply(self, replica: Replica, now_ns: int) -> bool:
         """Applies committed entries unless they must wait for the disk or a later turn. Returns whether it has begun."""

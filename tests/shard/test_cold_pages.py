@@ -200,3 +200,17 @@ def test_a_lone_node_whose_reads_hang_forgets_the_reads_that_time_out() -> None:
         assert all(isinstance(read.result, DeadlineExpired) for read in reads)
         assert not leader.replica().reads
         assert (4, 0) == leader.page_cache.prefetcher.recent_load()
+
+
+def test_a_leader_that_waits_for_a_read_and_a_sync_takes_no_turns() -> None:
+    """Its queued write cannot be proposed yet. `put` fails if the node does not come to rest."""
+    nodes = InProcessCluster(1, sync_inline_below_us=-1, batches_in_flight_max=4)
+    leader = fill(nodes)
+    make_cold(nodes)
+    with leader.page_cache.hanging():
+        writes = [nodes.put(leader, KEYS[0])]
+        leader.scheduler.hold = True
+        writes += [nodes.put(leader, key) for key in KEYS[1:3]]
+        leader.scheduler.hold = False
+    nodes.run()
+    assert all(write.result.succeeded for write in writes)
