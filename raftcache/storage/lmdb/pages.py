@@ -358,13 +358,13 @@ class CommitReader:
                 if tally.on_page is not None:
                     tally.on_page(1, page, offsets)
             for at in range(bisect_left(keys, lo) if lo else 0, len(keys) if hi is None else bisect_left(keys, hi)):
-                size, flags, key_bytes = _node(page, offsets[at])
+                size, flags, key_bytes = read_node(page, offsets[at])
                 start, value = offsets[at] + NODE_BYTES + key_bytes, b""
                 if flags == 0 and start + size <= len(page):
                     value = page[start : start + size]
                 elif flags == LARGE_VALUE and start + 8 <= len(page):
                     if joins or not keys[at].startswith(CHUNKS):
-                        batch.large.append((_u64(page, start), size, len(batch.records)))
+                        batch.large.append((read_u64(page, start), size, len(batch.records)))
                 else:
                     raise Corruption(f"a node of page {number} is damaged")
                 batch.records.append((keys[at], value))
@@ -396,7 +396,7 @@ class CommitReader:
                 if tally.on_page is not None:
                     tally.on_page(level + 1, page, offsets)
             for at in range(max(0, bisect_right(keys, lo) - 1), len(keys) if hi is None else bisect_left(keys, hi)):
-                low, high, _ = _node(page, offsets[at])
+                low, high, _ = read_node(page, offsets[at])
                 yield low | high << 32, keys[at], keys[at + 1] if at + 1 < len(keys) else end
 
     def _read_ahead(self, pages: Iterator[_PageRange]) -> Iterator[_PageRange]:
@@ -435,21 +435,21 @@ class CommitReader:
         `first`. The keys of the free list, which are numbers, are returned in big-endian order.
         """
         page = self._read(number, 0, self._page_bytes)
-        found = _u64(page, 0)
-        flags, lower, upper = _u16(page, 10), _u16(page, 12), _u16(page, 14)
+        found = read_u64(page, 0)
+        flags, lower, upper = read_u16(page, 10), read_u16(page, 12), read_u16(page, 14)
         count = (lower - HEADER_BYTES) // 2
         count_min = 2 if level > 1 and not tree.is_free_list else 1
         expected = LEAF if level == 1 else BRANCH
         if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
             raise Corruption(f"the header of page {number} is damaged")
-        offsets = [_u16(page, at) for at in range(HEADER_BYTES, lower, 2)]
+        offsets = [read_u16(page, at) for at in range(HEADER_BYTES, lower, 2)]
         if upper not in offsets or any(offset < upper or offset + NODE_BYTES > len(page) for offset in offsets):
             raise Corruption(f"page {number} has a node outside its bounds")
         reverse = tree.is_free_list and _LITTLE_ENDIAN
         keys: list[bytes] = []
         nodes_bytes = 0
         for offset in offsets:
-            size, node_flags, key_bytes = _node(page, offset)
+            size, node_flags, key_bytes = read_node(page, offset)
             value_bytes = 0 if level > 1 else 8 if node_flags == LARGE_VALUE else size
             nodes_bytes += (NODE_BYTES + key_bytes + value_bytes + 1) & ~1
             key_end = offset + NODE_BYTES + key_bytes
@@ -504,23 +504,23 @@ class CommitReader:
 # Compiled, these functions take a fraction of the time of `struct`, which a start would call for every record.
 
 
-def _u16(page: bytes, at: int) -> int:
+def read_u16(page: bytes, at: int) -> int:
     """Returns the 16-bit number at the offset `at` of `page`, in the host's byte order."""
     return page[at] + (page[at + 1] << 8) if _LITTLE_ENDIAN else (page[at] << 8) + page[at + 1]
 
 
-def _u32(page: bytes, at: int) -> int:
+def _read_u32(page: bytes, at: int) -> int:
     """Returns the 32-bit number at the offset `at` of `page`, in the host's byte order."""
-    first, second = _u16(page, at), _u16(page, at + 2)
+    first, second = read_u16(page, at), read_u16(page, at + 2)
     return first + (second << 16) if _LITTLE_ENDIAN else (first << 16) + second
 
 
-def _u64(page: bytes, at: int) -> int:
+def read_u64(page: bytes, at: int) -> int:
     """Returns the 64-bit number at the offset `at` of `page`, in the host's byte order."""
-    first, second = _u32(page, at), _u32(page, at + 4)
+    first, second = _read_u32(page, at), _read_u32(page, at + 4)
     return first + (second << 32) if _LITTLE_ENDIAN else (first << 32) + second
 
 
-def _node(page: bytes, offset: int) -> tuple[int, int, int]:
+def read_node(page: bytes, offset: int) -> tuple[int, int, int]:
     """Returns the value size, the flags and the key size of the B+tree node at `offset` of `page`."""
-    return _u32(page, offset), _u16(page, offset + 4), _u16(page, offset + 6)
+    return _read_u32(page, offset), read_u16(page, offset + 4), read_u16(page, offset + 6)

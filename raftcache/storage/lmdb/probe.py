@@ -20,10 +20,10 @@ from raftcache.storage.lmdb.pages import (
     LARGE_VALUE,
     NODE_BYTES,
     MetaPage,
-    _node,
-    _u16,
-    _u64,
+    read_node,
     read_root,
+    read_u16,
+    read_u64,
 )
 
 LEAVES_PER_BRANCH: Final = 64
@@ -108,7 +108,7 @@ class PageProbe:
         `parent`. It refills a sparse leaf from one of them, and moves on to the right one from the last node.
         """
         count = _node_count(leaf)
-        is_sparse = count <= 3 or 2 * _u16(leaf, 14) > len(leaf)
+        is_sparse = count <= 3 or 2 * read_u16(leaf, 14) > len(leaf)
         if is_sparse and position:
             self._is_cached(_child(parent, position - 1), 1)
         if (at == count - 1 or (is_sparse and not position)) and position + 1 < _node_count(parent):
@@ -142,10 +142,10 @@ class PageProbe:
     def _visit_value(self, leaf: bytes, at: int, *, whole: bool) -> int:
         """Visits the first or all overflow pages, if any, of the record at position `at`. Returns the value's size."""
         offset = _node_offset(leaf, at)
-        size, flags, key_bytes = _node(leaf, offset)
+        size, flags, key_bytes = read_node(leaf, offset)
         if flags == LARGE_VALUE:
             pages = (HEADER_BYTES + min(size, RUN_BYTES_MAX) - 1) // self._meta.page_bytes + 1 if whole else 1
-            self._is_cached(_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
+            self._is_cached(read_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
         return self._visit_chunks(_key(leaf, at)) if whole and size == STUB_BYTES else size
 
     def _visit_chunks(self, key: bytes) -> int:
@@ -164,7 +164,7 @@ class PageProbe:
         page = self._upper_pages.get(number)
         if page is None and self._is_cached(number, 1):
             page = os.pread(self._file.descriptor, self._meta.page_bytes, number * self._meta.page_bytes)
-            if _u64(page, 0) != number or _node_count(page) <= 0:
+            if read_u64(page, 0) != number or _node_count(page) <= 0:
                 raise IndexError(number)
             if level > 2 and level >= self._meta.records.depth - 1:
                 self._upper_pages[number] = page
@@ -194,18 +194,18 @@ def _search(page: bytes, key: bytes) -> int:
 
 
 def _node_count(page: bytes) -> int:
-    return (_u16(page, 12) - HEADER_BYTES) >> 1
+    return (read_u16(page, 12) - HEADER_BYTES) >> 1
 
 
 def _node_offset(page: bytes, at: int) -> int:
-    return _u16(page, HEADER_BYTES + 2 * at)
+    return read_u16(page, HEADER_BYTES + 2 * at)
 
 
 def _key(page: bytes, at: int) -> bytes:
     start = _node_offset(page, at) + NODE_BYTES
-    return page[start : start + _u16(page, start - 2)]
+    return page[start : start + read_u16(page, start - 2)]
 
 
 def _child(branch: bytes, at: int) -> int:
-    low, high, _ = _node(branch, _node_offset(branch, at))
+    low, high, _ = read_node(branch, _node_offset(branch, at))
     return low | high << 32
