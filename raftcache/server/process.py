@@ -366,6 +366,18 @@ class NodeProcess:
                 async with asyncio.timeout(1):
                     await self._stopping.wait()
 
+    def _lag_monitor(self, telemetry: NodeTelemetry) -> LoopLagMonitor:
+        def on_stall(lag_ns: int, faults: int) -> None:
+            telemetry.observer.event("loop_stalled", seconds=lag_ns / NS_PER_SECOND, major_faults=faults)
+
+        return LoopLagMonitor(
+            telemetry.metrics.loop_lag,
+            self._clock.monotonic_ns,
+            stall_ns=self._config.raft.tick_ns,
+            on_stall=on_stall,
+            major_faults=major_faults,
+        )
+
     async def _serve_cluster(
         self, node: Node, network: PeerNetwork, peer: tuple[str, int], telemetry: NodeTelemetry
     ) -> None:
@@ -386,15 +398,7 @@ class NodeProcess:
         admin, admin_address = await self._open_admin_port(node, telemetry)
         ticker = Ticker(clock, config.raft.tick_ns, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
-        lag = LoopLagMonitor(
-            metrics.loop_lag,
-            clock.monotonic_ns,
-            stall_ns=config.raft.tick_ns,
-            on_stall=lambda lag_ns, faults: observer.event(
-                "loop_stalled", seconds=lag_ns / NS_PER_SECOND, major_faults=faults
-            ),
-            major_faults=major_faults,
-        )
+        lag = self._lag_monitor(telemetry)
         try:
             # The garbage collector may skip what lives as long as the process. That excludes the replicas.
             gc.collect()
