@@ -136,6 +136,13 @@ def _draw(program: Program, kind: inspect.Type) -> object:
     return program.choice(_STRAYS) if program.byte() == 0xFF else _draw_valid(program, kind)
 
 
+def _draw_key(program: Program, kind: inspect.Type) -> object:
+    """Returns a value of the type `kind` that can be the key of a dict."""
+    if isinstance(kind, inspect.TupleType):
+        return tuple(_draw_key(program, item) for item in kind.item_types)
+    return _draw_valid(program, kind)
+
+
 def _draw_valid(program: Program, kind: inspect.Type) -> object:
     """Returns plain data of the type `kind`. Only its parts may be of other types."""
     match kind:
@@ -166,7 +173,7 @@ def _draw_valid(program: Program, kind: inspect.Type) -> object:
             return items + [_draw(program, kind.item_type)] * missing if missing > 0 else items
         case inspect.DictType():
             count = program.byte() % 3
-            return {_draw_valid(program, kind.key_type): _draw(program, kind.value_type) for _ in range(count)}
+            return {_draw_key(program, kind.key_type): _draw(program, kind.value_type) for _ in range(count)}
         case inspect.NamedTupleType():
             return [_draw(program, field.type) for field in kind.fields]
         case inspect.DataclassType():

@@ -12,6 +12,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
+from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.state import checkpoints
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
@@ -274,6 +275,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     theirs.
     """
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10))
+    monkeypatch.setattr(SpaceLimiter, "tick", lambda self: None)  # It would restore the limit of the log.
     nodes = InProcessCluster(1, shards=4, trailing_log_bytes=2 << 10, log_bytes_max=1 << 20, disk_free_bytes_min=0)
     node = nodes.lead()
     keys: dict[ShardId | None, bytes] = {}
@@ -291,9 +293,9 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
 
     # Nothing is held to begin with.
     checkpoint_all(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
-    engine.checkpointer._settings = with_settings(settings, log_bytes_max=1)
+    engine.checkpointer.log_bytes_max = 1
     nodes.tick(20)
-    engine.checkpointer._settings = settings
+    engine.checkpointer.log_bytes_max = settings.storage.log_bytes_max
     # Then one shard holds all that another writes, and two have only just been written to.
     nodes.put(node, keys[SHARD], bytes(100))
     for _ in range(200):
@@ -303,7 +305,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         nodes.put(node, keys[shard], bytes(100))
     checkpoint_all(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
-    engine.checkpointer._settings = with_settings(settings, log_bytes_max=wal.log_bytes - 1)
+    engine.checkpointer.log_bytes_max = wal.log_bytes - 1
     with monkeypatch.context() as patch:
         patch.setattr(engine.wal, "delete_unneeded_segments", lambda: None)
         nodes.tick(10)
