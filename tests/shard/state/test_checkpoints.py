@@ -312,7 +312,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
     nodes.tick(10)
-    assert wal.log_bytes <= engine.checkpointer._settings.storage.log_bytes_max // 2
+    assert wal.log_bytes <= engine.checkpointer.log_bytes_max // 2
 
 
 @pytest.mark.slow
