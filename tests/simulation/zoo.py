@@ -134,6 +134,7 @@ from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.statemachine.tables.state_indexes import StateIndexes
@@ -1476,10 +1477,17 @@ def gone_is_wrong_shard(patch: Patches) -> None:
 def _scan_as_empty(patch: Patches, phase: ShardPhase) -> None:
     """Makes shards in this `phase` return an empty page to a scan, because they own no slot."""
 
-    def read(self: StateMachine, operation: Operation, slot: Slot, *rest: int) -> Any:
+    def read(
+        self: StateMachine,
+        operation: Operation,
+        slot: Slot,
+        now_ms: int = 0,
+        namespaces_epoch: int = ANY_EPOCH,
+        nonblocking: bool = False,
+    ) -> Any:
         if isinstance(operation, Scan) and self.ownership.phase is phase:
             return ScanResult(self.revision, [], 0)
-        return original(self, operation, slot, *rest)
+        return original(self, operation, slot, now_ms, namespaces_epoch, nonblocking)
 
     original = patch.set(StateMachine, "read", read)
 
@@ -1810,8 +1818,15 @@ def _alter_reads_for_copies(patch: Patches, alter: Callable[[StateMachine, Any],
     """Calls `alter` with the state machine and the result whenever a leader has read a key for a copy."""
 
     def send_copy(self: CacheLeader, fetch: Any, now_ns: int) -> Any:
-        def read(self: StateMachine, operation: Operation, slot: Slot, *rest: int) -> Any:
-            result = plain_read(self, operation, slot, *rest)
+        def read(
+            self: StateMachine,
+            operation: Operation,
+            slot: Slot,
+            now_ms: int = 0,
+            namespaces_epoch: int = ANY_EPOCH,
+            nonblocking: bool = False,
+        ) -> Any:
+            result = plain_read(self, operation, slot, now_ms, namespaces_epoch, nonblocking)
             alter(self, result)
             return result
 

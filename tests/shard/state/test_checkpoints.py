@@ -644,6 +644,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     assert needed(replica) == last
     engine.checkpointer._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
     assert needed(replica) == 2
+    engine.checkpointer.log_bytes_max = engine.wal.log_bytes // 8 + 1
     leader.disk_free = 2 * settings.storage.disk_free_bytes_min - 1
     assert needed(replica) == last
     engine.checkpointer._settings, leader.disk_free = settings, 1 << 40
