@@ -9,16 +9,17 @@ import os
 import sys
 from contextlib import closing, suppress
 
-import msgspec
-
 from raftcache.errors import Corruption
+from raftcache.formats import JsonFormat
 from raftcache.statemachine.verification import IndexRecords, require_intact
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.lmdb.pages import REQUEST_BYTES, CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
-RECORDS = msgspec.json.Decoder(list[tuple[bytes, bytes]])
+RECORDS: JsonFormat[list[tuple[bytes, bytes]]] = JsonFormat(
+    "a line of verified records", list[tuple[bytes, bytes]], ChildProcessError
+)
 IN_FLIGHT_BYTES = 2 << 20
 """The most bytes that are requested from the disk at once. It bounds how long a log sync waits for these reads."""
 
@@ -57,7 +58,7 @@ if __name__ == "__main__":
     with open_channel() as channel:
 
         def send(records: list[tuple[bytes, bytes]]) -> None:
-            channel.write(msgspec.json.encode(records) + b"\n")
+            channel.write(RECORDS.encode(records) + b"\n")
 
         path, root, cache_bytes, indexed = sys.argv[1:]
         channel.write(verdict_on(path, bytes.fromhex(root), int(cache_bytes), send if int(indexed) else None))
