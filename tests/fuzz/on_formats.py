@@ -84,10 +84,10 @@ assert len(FORMATS) <= 256, "one byte selects the format"
 FORMAT_SEEDS: Final = tuple(
     bytes([number, 0, 0, member]) + rest
     for number, (_, _, kind) in enumerate(FORMATS)
-    for member in range(len(kind.types) if isinstance(kind, inspect.UnionType) else 1)
+    for member in range(len(kind.types) if isinstance(kind, inspect.UnionType) else 2)
     for rest in (b"", Random(number + member).randbytes(200))
 )
-"""For each format, and each member if it is a union, the simplest value and a random one."""
+"""The simplest value and a random one for each member of a union, and for the first two choices of any other format."""
 
 
 def run_formats(data: bytes) -> None:
