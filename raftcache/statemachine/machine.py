@@ -23,7 +23,6 @@ with each entry; `revision` rises with each command that changes a key; `clock_m
 """
 
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 
 from xxhash import xxh3_64_digest, xxh32_intdigest
@@ -331,12 +330,15 @@ class StateMachine:
 
     def request_entry(self, data: bytes, most: int) -> int:
         """Requests the pages of about the first `most` records that a later entry will read, and returns their number."""
+        try:
+            commands = decode_batch(data)[1]
+        except (MalformedBytes, UnsupportedVersion):
+            return 0  # `apply` reports them when it gets there.
         count = 0
-        with suppress(MalformedBytes, UnsupportedVersion):  # `apply` reports them when it gets there.
-            for command in decode_batch(data)[1][:most]:
-                for record_key in (self._applier.lookups(command) or [])[: most - count]:
-                    self._records.request(record_key)
-                    count += 1
+        for command in commands[:most]:
+            for record_key in (self._applier.lookups(command) or [])[: most - count]:
+                self._records.request(record_key)
+                count += 1
         return count
 
     def resume(self, work_bytes_max: int) -> list[Result]:

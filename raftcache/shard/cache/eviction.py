@@ -65,7 +65,7 @@ class EvictionProgress:
     """
 
     term: Term
-    space: tuple[int, int]
+    space_limits: tuple[int, int]
     """The most `(bytes, keys)` that fit on the shard's nodes, as of the last tick."""
     base_keys: int = UNLIMITED
     """Eviction has fallen behind if the number of keys grows more than `SLACK_KEYS` above this baseline. It equals the
@@ -150,7 +150,7 @@ class Evictor:
                     space = self._limiter.limits_of(replica.shard, namespace)
                     progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term, space)
                 elif at_once:
-                    progress.space = self._limiter.limits_of(replica.shard, namespace)
+                    progress.space_limits = self._limiter.limits_of(replica.shard, namespace)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
             replica.writes.set_evictions_only(behind)
@@ -162,7 +162,7 @@ class Evictor:
     ) -> bool:
         """Proposes an `Evict` for one namespace if one is due. Returns whether other writes must stall."""
         namespaces = table.namespaces
-        (bytes_max, keys_max), used = namespaces.limits(namespace, progress.space), namespaces.usage(namespace)
+        (bytes_max, keys_max), used = namespaces.limits(namespace, progress.space_limits), namespaces.usage(namespace)
         exhausted = namespaces.stats[namespace].exhausted
         progress.base_keys = max(keys_max, min(progress.base_keys, used.keys))
         progress.base_bytes = max(bytes_max, min(progress.base_bytes, used.record_bytes))
@@ -172,7 +172,7 @@ class Evictor:
             return False
         grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
         behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
-        capacity = namespaces.capacity(namespace, progress.space)
+        capacity = namespaces.capacity(namespace, progress.space_limits)
         excess = max(0, used.keys - capacity)
         can_share_entry = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
         due = at_once or (not progress.failed and (behind or progress.evict_again or can_share_entry))
@@ -199,7 +199,7 @@ class Evictor:
         progress.awaits_caches = False
         if keys or (knows_all and exhausted != namespaces.is_over_share(namespace)):
             progress.in_flight = True
-            evict = Evict(progress.term, keys, namespace, table.revision, progress.space)
+            evict = Evict(progress.term, keys, namespace, table.revision, progress.space_limits)
             self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
         elif knows_all:
             # Nothing can be evicted, so writes must not wait for that.
