@@ -500,7 +500,7 @@ class Engine:
     def _park(self, replica: Replica) -> None:
         """Lets the replica apply nothing until the pages that were requested so far are loaded."""
         self.ready_queue.after_read[replica.replica_id] = replica
-        self._env.prefetcher.wait(partial(self._unpark, replica))
+        self._env.prefetcher.wait_to_write(partial(self._unpark, replica))
 
     def _unpark(self, replica: Replica) -> None:
         if self.ready_queue.after_read.get(replica.replica_id) is replica:

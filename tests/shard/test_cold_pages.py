@@ -8,6 +8,7 @@ from raftcache.shard.request import Request
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, Put, PutMany, RevokeLease, Scan
+from raftcache.storage.fs.prefetch import READS_IN_FLIGHT_MAX
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.caching_client import SteppedCachingClient
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
@@ -17,6 +18,7 @@ from tests.framework.nodes.split_cluster import SplitCluster
 pytestmark = pytest.mark.slow
 
 KEYS = [b"key%03d" % number for number in range(300)]
+MANY_KEYS = [b"key%03d" % number for number in range(1000)]
 
 
 def fill(nodes: InProcessCluster, keys: list[bytes] = KEYS, ttl_ms: int = 0) -> InProcessNode:
@@ -214,3 +216,39 @@ def test_a_leader_that_waits_for_a_read_and_a_sync_takes_no_turns() -> None:
         leader.scheduler.hold = False
     nodes.run()
     assert all(write.result.succeeded for write in writes)
+
+
+@pytest.mark.parametrize(
+    ("flood", "operation"),
+    [
+        ([Get(key) for key in MANY_KEYS[:-1]], Put(MANY_KEYS[-1], b"new")),
+        ([Scan(key, limit=90) for key in MANY_KEYS[::100]], Get(MANY_KEYS[-1])),
+    ],
+)
+def test_a_flood_of_cold_reads_does_not_hold_up_other_work(flood: list[Get | Scan], operation: Put | Get) -> None:
+    """A write passes small reads, and a small read passes large ones."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes, MANY_KEYS)
+    make_cold(nodes)
+    with leader.page_cache.hanging():
+        for read in flood:
+            nodes.ask(leader, read, shard=None if type(read) is Get else SHARD, run=False)
+        nodes.run()
+        other = nodes.ask(leader, operation)
+    while not other.request.replied:
+        assert leader.scheduler.step()
+    assert leader.page_cache.prefetcher.reads < 500
+
+
+def test_the_pages_of_reads_that_have_timed_out_are_not_loaded() -> None:
+    """An overloaded disk would otherwise work only for clients that have left."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    make_cold(nodes)
+    with leader.page_cache.hanging():
+        for key in KEYS:
+            nodes.get(leader, key, timeout_ns=10**8)
+        nodes.tick(3)
+    nodes.run()
+    assert READS_IN_FLIGHT_MAX == leader.page_cache.prefetcher.reads
+    assert not leader.replica().reads

@@ -193,7 +193,7 @@ class EvictionWarmup:
                     _add_stored(task)
                 self._on_progress(task.replica)
             except NotCached:
-                self._env.prefetcher.wait(self._step)
+                self._env.prefetcher.wait_in_background(self._step)
                 return
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(task.replica, error)

@@ -61,7 +61,7 @@ class NamespaceGc:
             keys = machine.first_keys(leftovers[0], most)
         except NotCached:
             self._in_flight.add(replica)
-            self._prefetcher.wait(partial(self._continue, replica, None))
+            self._prefetcher.wait_in_background(partial(self._continue, replica, None))
             return
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)

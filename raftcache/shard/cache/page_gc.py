@@ -71,7 +71,7 @@ class PageGc:
             keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
         except NotCached:
             self._in_flight.add(replica)
-            self._prefetcher.wait(partial(self._continue, replica, None))
+            self._prefetcher.wait_in_background(partial(self._continue, replica, None))
             return
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)

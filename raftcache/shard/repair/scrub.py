@@ -246,7 +246,7 @@ class Scrubber:
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(replica.state.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
-            yield self._scheduler.call_soon if is_cached else self._env.prefetcher.wait
+            yield self._scheduler.call_soon if is_cached else self._env.prefetcher.wait_in_background
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.data_path

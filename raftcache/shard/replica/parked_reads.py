@@ -34,7 +34,7 @@ class ParkedReads:
         """Parks a read until the requested pages are loaded or, if its pages are cached, until it is first in line."""
         self.by_slot.setdefault(request.slot, OrderedDict())[request] = is_cached
         if not is_cached:
-            self._prefetcher.wait(partial(self._on_loaded, request))
+            self._prefetcher.wait(partial(self._on_loaded, request), request.deadline_ns)
 
     def remove(self, request: Request) -> Request | None:
         """Forgets a read, if it is parked. Returns the read that was only waiting for that, or None."""

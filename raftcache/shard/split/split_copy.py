@@ -240,7 +240,7 @@ class SplitCopy:
                 self._take_last_step()
         except NotCached:
             self._awaits_pages = True
-            self._context.env.prefetcher.wait(self._on_pages_loaded)
+            self._context.env.prefetcher.wait_in_background(self._on_pages_loaded)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._context.lifecycle.on_error(self.replica, error)
 

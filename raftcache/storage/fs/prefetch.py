@@ -7,6 +7,8 @@ Rules of this file:
 - It is only an optimization. A page may be evicted again before it is used, and is then read by a page fault.
 - Finding out whether pages are cached costs more than reading cached ones. So lookups are *probed* only after recent
   misses, and the first misses after a quiet time are page faults.
+- Writes, small reads, large reads and background work each have a queue, and the queues share the disk equally. Work
+  requests its pages and then waits at once, which puts them into its queue.
 - No work is parked for ever. A page that does not stay cached is left to a page fault, and while the disk hangs, all
   work is woken at each tick to check its deadline.
 """
@@ -23,6 +25,12 @@ READS_IN_FLIGHT_MAX: Final = 64
 """The most reads that the disk has at once. If its queue were full, starting another would block the event loop."""
 BYTES_IN_FLIGHT_MAX: Final = 2 << 20
 """No further read starts while the disk has this many bytes to read. It bounds how long a log sync waits behind them."""
+SMALL_READ_BYTES: Final = 128 << 10
+"""A client's request that needs more than this is a large read."""
+QUEUED_READS_MAX: Final = 16_384
+"""Beyond this many reads in a queue, which take 3 MB, further work gets only `READS_WHEN_FULL` for each wait."""
+READS_WHEN_FULL: Final = 16
+NO_DEADLINE: Final = 1 << 61
 PROBES_PER_MISS: Final = 256
 """How many lookups are probed for each page that was missing. Together they take as long as a few reads of a disk."""
 PROBES_MAX: Final = 50_000
@@ -51,8 +59,18 @@ _Read = tuple[PrefetchedFile, int, int]
 _Callback = Callable[[], None]
 
 
+class _ReadQueue:
+    """The parked work of one kind whose reads have not all started."""
+
+    def __init__(self) -> None:
+        self.work: deque[tuple[list[_Read], int, _Callback]] = deque()
+        """The reads in reverse order, the deadline and the callback of each piece of work."""
+        self.read_count = 0
+        self.in_flight_bytes = 0
+
+
 class Prefetcher:
-    """Loads the pages that all databases of one node request, in order, and wakes the work that waits for them."""
+    """Loads the pages that all databases of one node request, and wakes the work that waits for them."""
 
     def __init__(
         self,
@@ -73,18 +91,23 @@ class Prefetcher:
         self._run_blocking = run_blocking
         self._faults = major_faults()
         self._probes_left = 0
-        self._queued: deque[_Read] = deque()
-        self._in_flight: deque[_Read] = deque()
+        self._requested: dict[_Read, None] = {}
+        """The reads since the last wait that could not start at once."""
+        self._writes, self._background = _ReadQueue(), _ReadQueue()
+        self._small_reads, self._large_reads = _ReadQueue(), _ReadQueue()
+        self._queues = [self._writes, self._small_reads, self._large_reads, self._background]
+        self._queued: set[_Read] = set()
+        """The reads in the queues that are still needed. Several pieces of work may list the same one."""
+        self._in_flight: dict[_Read, _ReadQueue | None] = {}
+        """The reads that the disk has, oldest first, each with the queue that it came from."""
         self._in_flight_bytes = 0
-        self._unfinished: set[_Read] = set()
-        """The reads that are queued or in flight."""
         self._recent: dict[tuple[str, int], int] = {}
         """How often each `(path, offset)` was read since `_recent_since_ns`."""
         self._recent_since_ns = 0
         self._totals = deque([(clock.monotonic_ns(), 0, self._faults)], AVERAGED_SECONDS)
         """The time, `busy_ns` and the major faults at each of the last seconds."""
         self._waiting: deque[tuple[int, _Callback]] = deque()
-        """The callbacks of parked work, each with the value that `reads` must reach first."""
+        """The callbacks of work whose reads have started, each with the value that `reads` must reach first."""
         self._awaited_since_ns = -1
         """When the thread began to wait for its current reads, or -1 if it has none."""
 
@@ -104,26 +127,36 @@ class Prefetcher:
         caller must read them itself.
         """
         read = file, offset, size
-        if read not in self._unfinished:
+        if read not in self._in_flight:
             if self._recent.get((file.path, offset), 0) >= READS_PER_SECOND_MAX:
                 return False
-            if not self._unfinished:
+            if not self._in_flight:
                 self._call_soon(self._await_reads)
-            self._unfinished.add(read)
-            self._queued.append(read)
-            self._start_reads()
+            if self._has_room():
+                self._start(read, None)
+            else:
+                self._requested[read] = None
         return True
 
-    def wait(self, then: _Callback) -> None:
-        """Calls `then` later, when the reads that were requested so far have ended or are overdue."""
-        if self._unfinished:
-            self._waiting.append((self.reads + len(self._unfinished), then))
-        else:
-            self._call_soon(then)
+    def wait(self, then: _Callback, deadline_ns: int = NO_DEADLINE) -> None:
+        """Calls `then` later, when the reads that were just requested for a client have ended or are overdue. Those
+        that have not started by `deadline_ns` are dropped.
+        """
+        is_small = sum([read[2] for read in self._requested]) <= SMALL_READ_BYTES
+        self._park(self._small_reads if is_small else self._large_reads, then, min(deadline_ns, NO_DEADLINE))
+
+    def wait_to_write(self, then: _Callback) -> None:
+        """Is `wait` for applying entries and for writing memtables back."""
+        self._park(self._writes, then, NO_DEADLINE)
+
+    def wait_in_background(self, then: _Callback) -> None:
+        """Is `wait` for work that no client waits for."""
+        self._park(self._background, then, NO_DEADLINE)
 
     def pending_ns(self) -> int:
         """Returns for how long the oldest reads in flight have been awaited, or 0 if there are none."""
-        return self._clock.monotonic_ns() - self._awaited_since_ns if self._awaited_since_ns >= 0 else 0
+        since_ns = self._awaited_since_ns  # The thread may reset it at any time.
+        return self._clock.monotonic_ns() - since_ns if since_ns >= 0 else 0
 
     def recent_load(self) -> tuple[int, int]:
         """Returns the percentage of the recent time in which reads were in flight, and the major faults a second."""
@@ -139,24 +172,65 @@ class Prefetcher:
             self._recent, self._recent_since_ns = {}, now_ns
             self._totals.append((now_ns, self.busy_ns, self.major_faults()))
         if self.pending_ns() >= SLOW_READ_NS:
-            self._queued.clear()
-            self._unfinished = set(self._in_flight)
+            self._requested.clear()
+            for queue in self._queues:
+                self._release(queue, NO_DEADLINE)
             while self._waiting:
                 self._call_soon(self._waiting.popleft()[1])
 
-    def _start_reads(self) -> None:
-        in_flight = self._in_flight
-        while self._queued and len(in_flight) < READS_IN_FLIGHT_MAX and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX:
-            file, offset, size = read = self._queued.popleft()
-            in_flight.append(read)
-            self._in_flight_bytes += size
-            file.start_read(offset, size)
+    def _park(self, queue: _ReadQueue, then: _Callback, deadline_ns: int) -> None:
+        if not self._in_flight:
+            self._call_soon(then)
+            return
+        reads = list(self._requested)[: max(READS_WHEN_FULL, QUEUED_READS_MAX - queue.read_count)]
+        reads.reverse()
+        self._requested.clear()
+        self._queued.update(reads)
+        queue.read_count += len(reads)
+        queue.work.append((reads, deadline_ns, then))
+        self._release(queue, 0)
+
+    def _release(self, queue: _ReadQueue, now_ns: int) -> None:
+        """Lets the first work in `queue` wait only for the reads in flight, if it needs no others or is overdue."""
+        while queue.work and (not queue.work[0][0] or queue.work[0][1] <= now_ns):
+            dropped, _, then = queue.work.popleft()
+            queue.read_count -= len(dropped)
+            self._queued.difference_update(dropped)  # Other work that needs them will request them again.
+            self._waiting.append((self.reads + len(self._in_flight), then))
+
+    def _has_room(self) -> bool:
+        return len(self._in_flight) < READS_IN_FLIGHT_MAX and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
+
+    def _start_queued(self) -> None:
+        """Starts reads while there is room, each from the queue that has the fewest bytes in flight."""
+        now_ns = self._clock.monotonic_ns()
+        self._queues.append(self._queues.pop(0))  # The queues take turns to win a tie.
+        while True:
+            chosen: _ReadQueue | None = None
+            for queue in self._queues:
+                self._release(queue, now_ns)
+                if queue.work and (chosen is None or queue.in_flight_bytes < chosen.in_flight_bytes):
+                    chosen = queue
+            if chosen is None or not self._has_room():
+                return
+            read = chosen.work[0][0].pop()
+            chosen.read_count -= 1
+            if read in self._queued:
+                self._queued.remove(read)
+                chosen.in_flight_bytes += read[2]
+                self._start(read, chosen)
+
+    def _start(self, read: _Read, queue: _ReadQueue | None) -> None:
+        file, offset, size = read
+        self._in_flight[read] = queue
+        self._in_flight_bytes += size
+        file.start_read(offset, size)
 
     def _await_reads(self) -> None:
         """Lets a thread wait for the oldest reads. The others keep the disk busy until the event loop starts more."""
         reads = list(islice(self._in_flight, READS_IN_FLIGHT_MAX // 2))
         self._awaited_since_ns = self._clock.monotonic_ns()
-        self._run_blocking(partial(self._finish_reads, reads), partial(self._on_finished, len(reads)))
+        self._run_blocking(partial(self._finish_reads, reads), partial(self._on_finished, reads))
 
     def _finish_reads(self, reads: list[_Read]) -> None:
         """Blocks until `reads` have ended. It begins with the newest, so that the thread usually sleeps only once."""
@@ -165,16 +239,18 @@ class Prefetcher:
         self.busy_ns += self.pending_ns()
         self._awaited_since_ns = -1
 
-    def _on_finished(self, count: int) -> None:
-        for _ in range(count):
-            file, offset, size = read = self._in_flight.popleft()
-            self._unfinished.remove(read)
+    def _on_finished(self, reads: list[_Read]) -> None:
+        if self._requested:
+            self.wait(lambda: None)  # These pages were requested ahead of their use.
+        for file, offset, size in reads:
+            if (queue := self._in_flight.pop((file, offset, size))) is not None:
+                queue.in_flight_bytes -= size
             self._in_flight_bytes -= size
             self.read_bytes += size
             self._recent[file.path, offset] = self._recent.get((file.path, offset), 0) + 1
-        self.reads += count
-        if self._unfinished:
-            self._start_reads()
+        self.reads += len(reads)
+        self._start_queued()
+        if self._in_flight:
             self._await_reads()
         while self._waiting and self._waiting[0][0] <= self.reads:
             self._waiting.popleft()[1]()

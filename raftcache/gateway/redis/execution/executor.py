@@ -336,16 +336,16 @@ class LeaderExecutor:
         run.restarts += 1
         if batch.holds_slot:
             batch.unfinished.popleft().reset()
-            self._node.env.prefetcher.wait(partial(self._enqueue, run))
+            self._node.env.prefetcher.wait(partial(self._enqueue, run), run.call.deadline_ns)
         else:
             batch.discard_run()
-            self._node.env.prefetcher.wait(partial(self._make_due, batch))
+            self._node.env.prefetcher.wait(partial(self._make_due, batch), run.call.deadline_ns)
 
     def _suspend(self, batch: CallBatch, shared: BatchView, run: RunningCall, view: SlotView) -> None:
         """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
         run.request_keys(self._table, shared.reader)
         view.is_suspended = True
-        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view))
+        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), run.call.deadline_ns)
         suspend()
 
     def _resume(self, batch: CallBatch, run: RunningCall, view: SlotView) -> None:
