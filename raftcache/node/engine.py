@@ -387,7 +387,7 @@ class Engine:
         for replica in self.ready_queue.next_turn.values():
             if replica.replica_id not in touched:
                 self._unapplied_bytes += replica.unapplied_bytes
-        for replica in self.ready_queue.after_read.values():
+        for replica in self.ready_queue.parked.values():
             if replica.replica_id not in touched:
                 self._unapplied_bytes += replica.unapplied_bytes
 
@@ -486,7 +486,7 @@ class Engine:
         if self._is_parked(replica):
             return False
         if self.flusher.is_behind or (
-            not replica.unapplied and self.ready_queue.after_read and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX
+            not replica.unapplied and self.ready_queue.parked and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX
         ):
             self._park(replica)
         elif replica.unapplied and not self._apply_budget.spent():
@@ -495,16 +495,16 @@ class Engine:
         return False
 
     def _is_parked(self, replica: Replica) -> bool:
-        return bool(self.ready_queue.after_read) and replica.replica_id in self.ready_queue.after_read
+        return bool(self.ready_queue.parked) and replica.replica_id in self.ready_queue.parked
 
     def _park(self, replica: Replica) -> None:
         """Lets the replica apply nothing until the pages that were requested so far are loaded."""
-        self.ready_queue.after_read[replica.replica_id] = replica
+        self.ready_queue.parked[replica.replica_id] = replica
         self._env.prefetcher.wait_to_write(partial(self._unpark, replica))
 
     def _unpark(self, replica: Replica) -> None:
-        if self.ready_queue.after_read.get(replica.replica_id) is replica:
-            del self.ready_queue.after_read[replica.replica_id]
+        if self.ready_queue.parked.get(replica.replica_id) is replica:
+            del self.ready_queue.parked[replica.replica_id]
             self.ready_queue.add(replica)
 
     def _apply(self, replica: Replica, now_ns: int) -> None:

@@ -90,7 +90,7 @@ class EntryApplier:
         for at, command in enumerate(commands):
             if keys.work_bytes >= self.pause_at:
                 yield
-            if at >= loaded and self.pause_at < NO_PAUSE and (keys.records.is_cold() or self._samples_miss(command)):
+            if at >= loaded and self.pause_at < NO_PAUSE and (keys.records.is_cold() or self._is_sample_cold(command)):
                 loaded = yield from self._load_commands(commands, at)
             keys.work_bytes += RECORD_WORK_BYTES
             if isinstance(command, PutRun):
@@ -139,7 +139,7 @@ class EntryApplier:
         except NotCached:
             return None
 
-    def _samples_miss(self, command: Command | PutRun) -> bool:
+    def _is_sample_cold(self, command: Command | PutRun) -> bool:
         """Returns whether `command` reads many records in one step, and a sample of them is not cached. It may be the
         first to miss, as when a cache has filled and evicts its oldest keys.
         """

@@ -76,7 +76,7 @@ class MemoryMonitor:
             self._read_cgroups()
         return max(0, self._own_bytes_max - self.own_bytes())
 
-    def has_any(self) -> bool:
+    def has_half_reserve(self) -> bool:
         """Returns whether at least half of the reserve is left."""
         return 2 * self.free_bytes() > memory_reserve(self.limit_bytes)
 

@@ -3,7 +3,7 @@ loop).
 
     add ──► now          stepped in the next round of this turn, or in the next turn
             after_sync   stepped when the fdatasync that is in flight has ended
-            after_read   stepped when the pages that are being read have arrived
+            parked       stepped when the pages that are being read have arrived
             next_turn    stepped in the next turn, after the event loop has done I/O
 
 A component that gives a replica work adds it here, and so needs no reference to the engine.
@@ -27,7 +27,7 @@ class ReadyQueue:
         """Leaders that got writes during an fdatasync. They propose when it ends, so that all those writes share the
         next sync on every node.
         """
-        self.after_read: dict[ReplicaId, Replica] = {}
+        self.parked: dict[ReplicaId, Replica] = {}
         """The replicas that apply nothing until the disk has read pages. They are still stepped for other work."""
         self.next_turn: dict[ReplicaId, Replica] = {}
         """The replicas that have more to apply or read than one turn allows."""
@@ -53,5 +53,5 @@ class ReadyQueue:
 
     def remove(self, replica_id: ReplicaId) -> None:
         """Removes a replica from all queues, because it was destroyed or a new object replaces it."""
-        for waiting in (self.now, self.after_sync, self.after_read, self.next_turn):
+        for waiting in (self.now, self.after_sync, self.parked, self.next_turn):
             waiting.pop(replica_id, None)

@@ -204,7 +204,7 @@ class Memtable:
             self.checksums.check(key, record)
         return record
 
-    def prefetch(self, keys: list[bytes]) -> None:
+    def warm_cpu_cache(self, keys: list[bytes]) -> None:
         """Loads the recently buffered records of `keys` into the CPU cache, to speed up later lookups.
 
         One lookup waits for four cache misses in a row. The tight loops here let the CPU overlap the misses of several

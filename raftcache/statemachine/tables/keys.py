@@ -455,8 +455,8 @@ class KeyTable:
             roots = [values[at] for at, key in enumerate(keys) if key in collections]
             self._written_collections = {id_of_root(root) for root in roots if root}
         if len(keys) > 1:
-            self.records.prefetch(record_keys)
-            self.hashes.prefetch(slots)
+            self.records.warm_cpu_cache(record_keys)
+            self.hashes.warm_cpu_cache(slots)
         for position, key in enumerate(keys):
             slot = slots[position]
             self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest

@@ -113,7 +113,7 @@ class StateHash:
                 self._frozen[number] = [SlotHash(each.count, each.high, each.low, each.size) for each in page.slots]
         return page.slots[slot % PAGE_SLOTS]
 
-    def prefetch(self, slots: list[Slot]) -> None:
+    def warm_cpu_cache(self, slots: list[Slot]) -> None:
         """Loads the counts and hashes of `slots` into the CPU cache before a batch of writes. It changes nothing."""
         for slot in slots:
             if (page := self._pages[slot // PAGE_SLOTS]) is not None:

@@ -35,7 +35,7 @@ PROBES_PER_MISS: Final = 256
 """How many lookups are probed for each page that was missing. Together they take as long as a few reads of a disk."""
 PROBES_MAX: Final = 50_000
 """The most lookups that are probed after the last miss."""
-READS_PER_SECOND_MAX: Final = 2
+LOADS_PER_PAGE_MAX: Final = 2
 """How often the same page is loaded within a second. If it is missing yet again, memory is too short to keep it."""
 AVERAGED_SECONDS: Final = 30
 """The time over which `recent_load` averages."""
@@ -128,7 +128,7 @@ class Prefetcher:
         """
         read = file, offset, size
         if read not in self._in_flight:
-            if self._recent.get((file.path, offset), 0) >= READS_PER_SECOND_MAX:
+            if self._recent.get((file.path, offset), 0) >= LOADS_PER_PAGE_MAX:
                 return False
             if not self._in_flight:
                 self._call_soon(self._await_reads)

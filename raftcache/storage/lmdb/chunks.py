@@ -17,7 +17,7 @@ from typing import Final
 
 from raftcache.statemachine.model.layout import HASH_BYTES, RECORD_KEY_BYTES_MAX, seal
 
-CHUNKS: Final = b"\xff"
+CHUNK_PREFIX: Final = b"\xff"
 """The first byte of the keys of chunks. All keys of records sort before it."""
 STUB_BYTES: Final = 8
 """The size of a stub. A value of this size that has no chunks stands for itself."""
@@ -29,7 +29,7 @@ SPARE_RUNS: Final = 2
 
 def chunk_range(key: bytes) -> tuple[bytes, bytes]:
     """Returns the range `[lo, hi)` that holds the keys of the chunks of `key`, and no others."""
-    prefix = CHUNKS + len(key).to_bytes(2, "big") + key
+    prefix = CHUNK_PREFIX + len(key).to_bytes(2, "big") + key
     return prefix, prefix + b"\xff" * (STUB_BYTES + 1)
 
 

@@ -63,7 +63,7 @@ class CompactCopy:
                 if level < self._meta.records.depth:
                     self._point_to(number, level + 1)
                     self._write_finished(level + 1)
-            elif level == 1 and (number := self._written_chunk(page, nodes[-1])):
+            elif level == 1 and (number := self._new_chunk_number(page, nodes[-1])):
                 self._point_to(number, level)
             else:
                 return
@@ -82,7 +82,7 @@ class CompactCopy:
             self._piece.append(bytes(page[lo : lo + size]).ljust(size, b"\0"))
         return number
 
-    def _written_chunk(self, leaf: bytearray, at: int) -> int:
+    def _new_chunk_number(self, leaf: bytearray, at: int) -> int:
         """Returns the new number of the chunk that the node `at` points to, or 0 if no such chunk was written."""
         start: int = at + NODE_BYTES + NODE.unpack_from(leaf, at)[2]
         old = int.from_bytes(leaf[start : start + 8], sys.byteorder)

@@ -21,7 +21,7 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.model.layout import RECORD_KEY_BYTES_MAX, is_sealed
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
-from raftcache.storage.lmdb.chunks import CHUNKS, STUB_BYTES, join_chunks, key_of_chunk
+from raftcache.storage.lmdb.chunks import CHUNK_PREFIX, STUB_BYTES, join_chunks, key_of_chunk
 from raftcache.storage.lmdb.pages import (
     BRANCH,
     DEPTH_MAX,
@@ -203,7 +203,7 @@ class DamagedFile:
             value = self._read(position, size) if position + size <= self._size else b""
         if len(value) != size:
             return None
-        if size == STUB_BYTES and not key.startswith(CHUNKS):
+        if size == STUB_BYTES and not key.startswith(CHUNK_PREFIX):
             value = self._join(key, value)
         return (key, value) if is_sealed(key, value) else None
 
@@ -222,7 +222,7 @@ class DamagedFile:
         for number in range(self._page_count):
             page = self._page(number)
             for offset in _offsets(number, page, LEAF):
-                if page.startswith(CHUNKS, offset + NODE_BYTES) and (chunk := self._record(page, offset)):
+                if page.startswith(CHUNK_PREFIX, offset + NODE_BYTES) and (chunk := self._record(page, offset)):
                     places[chunk[0]] = number, offset
         return places
 
@@ -245,7 +245,7 @@ class DamagedFile:
 
 
 def _without_chunks(records: list[Record | None]) -> list[Record | None]:
-    return [record for record in records if record is None or not record[0].startswith(CHUNKS)]
+    return [record for record in records if record is None or not record[0].startswith(CHUNK_PREFIX)]
 
 
 def _offsets(number: int, page: bytes, kind: int) -> tuple[int, ...]:

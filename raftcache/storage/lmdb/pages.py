@@ -29,7 +29,7 @@ from typing import Final
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
-from raftcache.storage.lmdb.chunks import CHUNKS, STUB_BYTES, chunk_range, join_chunks
+from raftcache.storage.lmdb.chunks import CHUNK_PREFIX, STUB_BYTES, chunk_range, join_chunks
 
 FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
 """The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
@@ -271,7 +271,7 @@ class CommitReader:
         for records in self._leaves(self.meta.records, lo, hi, tally):
             joined = self._join([record for record in records if len(record[1]) == STUB_BYTES], tally)
             for record in records:
-                if not record[0].startswith(CHUNKS):
+                if not record[0].startswith(CHUNK_PREFIX):
                     yield (record[0], next(joined)) if len(record[1]) == STUB_BYTES else record
         if tally is not None:
             tally.check_totals(self.meta.records)
@@ -363,7 +363,7 @@ class CommitReader:
                 if flags == 0 and start + size <= len(page):
                     value = page[start : start + size]
                 elif flags == LARGE_VALUE and start + 8 <= len(page):
-                    if joins or not keys[at].startswith(CHUNKS):
+                    if joins or not keys[at].startswith(CHUNK_PREFIX):
                         batch.large.append((read_u64(page, start), size, len(batch.records)))
                 else:
                     raise Corruption(f"a node of page {number} is damaged")
@@ -482,7 +482,9 @@ class CommitReader:
                 tally.mark(first, count)
                 tally.overflow_pages += count
                 if tally.on_page is not None:
-                    tally.on_page(CHUNK_LEVEL if batch.records[at][0].startswith(CHUNKS) else 0, header + value, [])
+                    tally.on_page(
+                        CHUNK_LEVEL if batch.records[at][0].startswith(CHUNK_PREFIX) else 0, header + value, []
+                    )
             batch.records[at] = batch.records[at][0], value
         return batch.records
 

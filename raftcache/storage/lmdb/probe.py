@@ -110,9 +110,9 @@ class PageProbe:
         count = _node_count(leaf)
         is_sparse = count <= 3 or 2 * read_u16(leaf, 14) > len(leaf)
         if is_sparse and position:
-            self._is_cached(_child(parent, position - 1), 1)
+            self._request_pages(_child(parent, position - 1), 1)
         if (at == count - 1 or (is_sparse and not position)) and position + 1 < _node_count(parent):
-            self._is_cached(_child(parent, position + 1), 1)
+            self._request_pages(_child(parent, position + 1), 1)
 
     def _visit_range(self, number: int, level: int, lo: bytes, hi: bytes | None, *, with_values: bool) -> None:
         """Visits the records from `lo` on below one page. Like a cursor, it ends with the first one beyond `hi`."""
@@ -145,7 +145,7 @@ class PageProbe:
         size, flags, key_bytes = read_node(leaf, offset)
         if flags == LARGE_VALUE:
             pages = (HEADER_BYTES + min(size, RUN_BYTES_MAX) - 1) // self._meta.page_bytes + 1 if whole else 1
-            self._is_cached(read_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
+            self._request_pages(read_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
         return self._visit_chunks(_key(leaf, at)) if whole and size == STUB_BYTES else size
 
     def _visit_chunks(self, key: bytes) -> int:
@@ -162,7 +162,7 @@ class PageProbe:
     def _page(self, number: int, level: int) -> bytes | None:
         """Returns a branch or leaf page, or None if it was requested. Raises: `IndexError` if it is damaged."""
         page = self._upper_pages.get(number)
-        if page is None and self._is_cached(number, 1):
+        if page is None and self._request_pages(number, 1):
             page = os.pread(self._file.descriptor, self._meta.page_bytes, number * self._meta.page_bytes)
             if read_u64(page, 0) != number or _node_count(page) <= 0:
                 raise IndexError(number)
@@ -170,7 +170,7 @@ class PageProbe:
                 self._upper_pages[number] = page
         return page
 
-    def _is_cached(self, first: int, count: int) -> bool:
+    def _request_pages(self, first: int, count: int) -> bool:
         """Returns whether `count` pages from `first` on should be read now, and requests them otherwise."""
         if first + count > self._meta.page_count:
             raise IndexError(first)

@@ -36,8 +36,8 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.chunks import (
+    CHUNK_PREFIX,
     CHUNKED_KEY_BYTES_MAX,
-    CHUNKS,
     STUB_BYTES,
     FreeRuns,
     chunk_range,
@@ -276,7 +276,7 @@ class LmdbRecords:
     def put(self, key: bytes, value: bytes) -> None:
         """Writes `value` under `key`. Raises: `StateLost`, also if the map or the disk is full."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
-        assert key[0] != CHUNKS[0], "the key is reserved for chunks"
+        assert key[0] != CHUNK_PREFIX[0], "the key is reserved for chunks"
         pages = (HEADER_BYTES + len(value) - 1) // self._page_bytes + 1
         try:
             transaction = self._use()
@@ -312,7 +312,7 @@ class LmdbRecords:
         """
         begun_at = self.flushes
         try:
-            for key, value in _scan(self._use(), lo, CHUNKS if hi is None else min(hi, CHUNKS)):
+            for key, value in _scan(self._use(), lo, CHUNK_PREFIX if hi is None else min(hi, CHUNK_PREFIX)):
                 yield key, self._join(key, value) if len(value) == STUB_BYTES else value
                 assert begun_at == self.flushes, f"scan begun after flush {begun_at} continued after {self.flushes}"
         except lmdb.Error as error:
@@ -321,7 +321,7 @@ class LmdbRecords:
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, ascending. Raises: `StateLost`."""
         try:
-            return _keys(self._use(), lo, min(hi, CHUNKS), most)
+            return _keys(self._use(), lo, min(hi, CHUNK_PREFIX), most)
         except lmdb.Error as error:
             self._fail("scan", error)
 
@@ -365,7 +365,7 @@ class LmdbRecords:
                     if not cursor.key().startswith(prefix):
                         return
                     cursor.delete()
-                self._may_have_chunks = cursor.last() and cursor.key().startswith(CHUNKS)
+                self._may_have_chunks = cursor.last() and cursor.key().startswith(CHUNK_PREFIX)
 
     def _limit_freed_pages(self) -> None:
         """Commits if deletes have freed more than `FREED_PAGES_MAX` pages of large values since the last commit."""

@@ -21,7 +21,7 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.statemachine.verification import verify
 from raftcache.statemachine.write_back import STORE_BYTES, STORE_RECORDS
-from raftcache.storage.lmdb.chunks import CHUNKS
+from raftcache.storage.lmdb.chunks import CHUNK_PREFIX
 from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.lmdb.records import KEY_BYTES_MAX, LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
@@ -41,7 +41,7 @@ def records(tmp_path: Path) -> Iterator[LmdbRecords]:
 KEYS = st.one_of(st.sampled_from([b"a", b"ab", b"b", b"c"]), st.binary(min_size=1, max_size=KEY_BYTES_MAX))
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("put"), KEYS.filter(lambda key: key < CHUNKS), st.binary(max_size=9000)),
+        st.tuples(st.just("put"), KEYS.filter(lambda key: key < CHUNK_PREFIX), st.binary(max_size=9000)),
         st.tuples(st.just("delete"), KEYS, st.none()),
         st.tuples(st.just("get"), KEYS, st.none()),
         st.tuples(st.just("scan"), st.one_of(st.just(b""), KEYS), st.one_of(st.none(), KEYS)),
