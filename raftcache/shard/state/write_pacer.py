@@ -175,7 +175,7 @@ class WritePacer:
         if transfer.log is not None:
             bytes_max, active = self._env.settings.storage.log_bytes_max, self._registry.active.values()
             room = min(disk_room // 2, max(bytes_max, CATCH_UP_LOG_FACTOR * bytes_max - self._wal.log_bytes))
-            transfer.log.update(taken=self._wal.written_bytes, room=room, progress=progress, stalled=stalled)
+            transfer.log.update(taken=self._wal.stats.bytes, room=room, progress=progress, stalled=stalled)
             limits += [(replica, transfer.log.left // len(active)) for replica in active]
         return [] if stalled else limits
 

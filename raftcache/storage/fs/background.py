@@ -22,6 +22,8 @@ Post = Callable[[Callable[[], None]], object]
 Continuation = Callable[[], None]
 """A callback that runs on the event loop after a background task has ended."""
 
+POLL_MS = 50
+"""How often a thread that waits for a child process checks whether its work was cancelled."""
 POSTED_STEPS_MAX = 2
 """The most steps of one task that wait for the event loop. With two, the task prepares one while the other runs."""
 

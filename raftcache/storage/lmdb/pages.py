@@ -28,6 +28,7 @@ from typing import Final
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
+from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 from raftcache.storage.lmdb.chunks import CHUNK_PREFIX, STUB_BYTES, chunk_range, join_chunks
 
@@ -70,8 +71,6 @@ BATCH_JOINS: Final = 8
 """The most records whose chunks a scan requests at once. Most have only a few."""
 BATCH_BYTES: Final = 512 << 10
 """A batch of records ends at this size. That bounds a scan's memory, and the page cache that it needs."""
-REQUEST_BYTES: Final = 128 << 10
-"""The largest readahead request. With its default settings, Linux may cut a larger one short."""
 
 _PageRange = tuple[int, bytes, bytes | None]
 """The number of a page, and the range `[first, end)` of the keys that the pages above allow for it."""
@@ -105,6 +104,7 @@ class MetaPage:
         self.records = BTree(fields[14], fields[15], fields[16], fields[17], fields[18], fields[19], False)
         self.page_count: int = fields[20] + 1
         """The number of pages that this commit accounts for, whether they are in use or free."""
+        self.file_bytes: int = self.page_count * self.page_bytes
         self.commit: int = fields[21]
         """The id of the LMDB transaction that wrote this meta page. It rises by 1 with each commit."""
         flags_known = fields[5] & ~_NO_SUBDIRECTORY == _INTEGER_KEYS and fields[13] == 0
@@ -160,7 +160,7 @@ def restore_root(descriptor: int, root: bytes) -> None:
     for commit in (max(0, meta.commit - 1), meta.commit):
         # LMDB uses its two meta pages in turns, and reads only the one with the higher id.
         os.pwrite(descriptor, meta_page_of(meta, commit), commit % _META_PAGES * meta.page_bytes)
-    os.ftruncate(descriptor, meta.page_count * meta.page_bytes)
+    os.ftruncate(descriptor, meta.file_bytes)
 
 
 OnPage = Callable[[int, bytes, list[int]], None]
@@ -412,7 +412,7 @@ class CommitReader:
         """Requests the large values of `batch` from the disk. The rest of a huge one is left to its read."""
         numbers: list[int] = []
         for first, size, _ in batch.large:
-            numbers += range(first, first + (HEADER_BYTES + min(size, BATCH_BYTES) - 1) // self._page_bytes + 1)
+            numbers += range(first, first + pages_for_value(min(size, BATCH_BYTES), self._page_bytes))
         self._request(numbers)
 
     def _request(self, numbers: list[int]) -> None:
@@ -504,6 +504,11 @@ class CommitReader:
 
 
 # Compiled, these functions take a fraction of the time of `struct`, which a start would call for every record.
+
+
+def pages_for_value(size: int, page_bytes: int) -> int:
+    """Returns the number of overflow pages that a large value of `size` bytes takes."""
+    return (HEADER_BYTES + size - 1) // page_bytes + 1
 
 
 def read_u16(page: bytes, at: int) -> int:

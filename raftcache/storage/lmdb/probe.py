@@ -20,6 +20,7 @@ from raftcache.storage.lmdb.pages import (
     LARGE_VALUE,
     NODE_BYTES,
     MetaPage,
+    pages_for_value,
     read_node,
     read_root,
     read_u16,
@@ -85,8 +86,8 @@ class PageProbe:
         self._missing_pages = 0
         if self.is_outdated:
             meta = MetaPage(read_root(self._file.descriptor))
-            if (size := meta.page_count * meta.page_bytes) > self._file.size_max:
-                self._file = CachedFile(self._file.path, 2 * size)
+            if meta.file_bytes > self._file.size_max:
+                self._file = CachedFile(self._file.path, 2 * meta.file_bytes)
             self._meta, self._upper_pages, self.is_outdated = meta, {}, False
 
     def _visit_key(self, key: bytes, access: RecordAccess) -> None:
@@ -144,7 +145,7 @@ class PageProbe:
         offset = _node_offset(leaf, at)
         size, flags, key_bytes = read_node(leaf, offset)
         if flags == LARGE_VALUE:
-            pages = (HEADER_BYTES + min(size, RUN_BYTES_MAX) - 1) // self._meta.page_bytes + 1 if whole else 1
+            pages = pages_for_value(min(size, RUN_BYTES_MAX), self._meta.page_bytes) if whole else 1
             self._request_pages(read_u64(leaf, offset + NODE_BYTES + key_bytes), pages)
         return self._visit_chunks(_key(leaf, at)) if whole and size == STUB_BYTES else size
 

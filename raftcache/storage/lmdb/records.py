@@ -46,7 +46,7 @@ from raftcache.storage.lmdb.chunks import (
 )
 from raftcache.storage.lmdb.export import LmdbExport
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import HEADER_BYTES, CommitReader, MetaPage, read_root
+from raftcache.storage.lmdb.pages import HEADER_BYTES, CommitReader, MetaPage, pages_for_value, read_root
 from raftcache.storage.lmdb.probe import PageProbe
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
@@ -277,7 +277,7 @@ class LmdbRecords:
         """Writes `value` under `key`. Raises: `StateLost`, also if the map or the disk is full."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         assert key[0] != CHUNK_PREFIX[0], "the key is reserved for chunks"
-        pages = (HEADER_BYTES + len(value) - 1) // self._page_bytes + 1
+        pages = pages_for_value(len(value), self._page_bytes)
         try:
             transaction = self._use()
             self._delete_chunks(key)
@@ -534,8 +534,7 @@ class LmdbRetainedCommit:
         self.holders = max(0, self.holders - 1)
 
     def copy_bytes(self) -> int:
-        compact = MetaPage(self.root).compacted()
-        return compact.page_count * compact.page_bytes
+        return MetaPage(self.root).compacted().file_bytes
 
     def export(self, backup_offset: int | None) -> LmdbExport:
         return LmdbExport(os.path.abspath(self._owner.directory / DATA_FILE), self.root, backup_offset)

@@ -14,7 +14,7 @@ from raftcache.errors import Corruption, Unavailable, UnsupportedVersion
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
-from raftcache.storage.fs.background import BackgroundTask, Post, ThreadRunner
+from raftcache.storage.fs.background import POLL_MS, BackgroundTask, Post, ThreadRunner
 from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
@@ -22,9 +22,6 @@ from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
-
-POLL_MS = 50
-"""How often the parent checks for cancellation while the verifying child process runs."""
 
 
 def lmdb_state_store(

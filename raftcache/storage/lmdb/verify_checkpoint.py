@@ -13,15 +13,15 @@ from raftcache.errors import Corruption
 from raftcache.formats import JsonFormat
 from raftcache.statemachine.verification import IndexRecords, require_intact
 from raftcache.storage.fs.child_process import open_channel
-from raftcache.storage.lmdb.pages import REQUEST_BYTES, CommitReader
+from raftcache.storage.fs.page_cache import REQUEST_BYTES
+from raftcache.storage.fs.prefetch import BYTES_IN_FLIGHT_MAX
+from raftcache.storage.lmdb.pages import CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
 RECORDS: JsonFormat[list[tuple[bytes, bytes]]] = JsonFormat(
     "a line of verified records", list[tuple[bytes, bytes]], ChildProcessError
 )
-IN_FLIGHT_BYTES = 2 << 20
-"""The most bytes that are requested from the disk at once. It bounds how long a log sync waits for these reads."""
 
 
 def verdict_on(path: str, root: bytes, cache_bytes: int, index: IndexRecords | None = None) -> bytes:
@@ -30,9 +30,8 @@ def verdict_on(path: str, root: bytes, cache_bytes: int, index: IndexRecords | N
     """
     try:
         with closing(CommitReader(path, root)) as reader:
-            size = reader.meta.page_count * reader.meta.page_bytes
-            if size <= cache_bytes:
-                load_into_page_cache(path, size)
+            if reader.meta.file_bytes <= cache_bytes:
+                load_into_page_cache(path, reader.meta.file_bytes)
             require_intact(reader, index)
     except Corruption as damage:
         return DAMAGED + damage.message.encode(errors="replace") + b"\n"
@@ -50,8 +49,8 @@ def load_into_page_cache(path: str, size: int) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         for offset in range(0, size, REQUEST_BYTES):
             os.posix_fadvise(file.fileno(), offset, REQUEST_BYTES, os.POSIX_FADV_WILLNEED)
-            if offset >= IN_FLIGHT_BYTES:
-                os.pread(file.fileno(), 1, offset - IN_FLIGHT_BYTES)
+            if offset >= BYTES_IN_FLIGHT_MAX:
+                os.pread(file.fileno(), 1, offset - BYTES_IN_FLIGHT_MAX)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,12 @@ Rules of this file:
 from collections.abc import Callable
 
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.storage.fs.background import POLL_MS
 from raftcache.storage.fs.mirrored import seal
 from raftcache.storage.state.engine import RetainedCommit
 from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import HEADER_LENGTH
 
-POLL_MS = 50
-"""How often a thread that waits for a chunk checks whether the stream was closed."""
 STUCK_MS = 30_000
 """After this time without a byte from the disk, a stream fails. A snapshot's receiver waits no longer either."""
 

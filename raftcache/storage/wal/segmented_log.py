@@ -145,8 +145,6 @@ class SegmentedLog:
         self._previous_end = recovered.end
         self._last_crc = recovered.last_crc
         self._sequence = recovered.sequence
-        self.written_bytes = 0
-        """The bytes of all batches that this process has written."""
         self._unsynced: list[Segment] = []
         self._unsynced_bytes = 0
         self._sync_bytes_mean = 0
@@ -339,7 +337,6 @@ class SegmentedLog:
             self._fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
         self.offset = segment.used = offset + len(framed)
         self._unsynced_bytes += len(framed)
-        self.written_bytes += len(framed)
         self.stats.batches += 1
         self.stats.bytes += len(framed)
 

@@ -294,11 +294,6 @@ class Wal:
         """The disk space of all segment files in bytes, including the spare."""
         return self._tail.bytes_allocated
 
-    @property
-    def written_bytes(self) -> int:
-        """The bytes of all batches that this process has written."""
-        return self._tail.written_bytes
-
     def bytes_needed(self) -> int:
         """Returns the bytes that the segments will take after the next `delete_unneeded_segments`."""
         needed = self._oldest_needed()

@@ -48,7 +48,7 @@ class BusyCluster(InProcessCluster):
         """Gives the disk of `node` only `ROOM_BYTES` for the growth of its database and its log."""
 
         def used() -> int:
-            return node.disk.size_of(node.replica().state.data_path) + node.engine.wal.written_bytes
+            return node.disk.size_of(node.replica().state.data_path) + node.engine.wal.stats.bytes
 
         size = used() + ROOM_BYTES + self.settings.storage.disk_free_bytes_min
         self._measure = lambda: setattr(node, "disk_free", size - used())

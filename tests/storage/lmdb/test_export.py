@@ -11,6 +11,7 @@ import pytest
 
 from raftcache.errors import Corruption, Unavailable
 from raftcache.storage.backup.stream import END, pack
+from raftcache.storage.fs.background import POLL_MS
 from raftcache.storage.lmdb.export_commit import DAMAGED, DATA, FRAME, export
 from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.state import commit_stream
@@ -109,6 +110,6 @@ def test_disk_that_hangs_blocks_no_caller(tmp_path: Path, monkeypatch: pytest.Mo
             wait_until(lambda: disk.hanging_reads > 0, "a read to hang")
             closed.close()
             assert isinstance(read.exception(), Unavailable)
-            monkeypatch.setattr(commit_stream, "STUCK_MS", commit_stream.POLL_MS)
+            monkeypatch.setattr(commit_stream, "STUCK_MS", POLL_MS)
             with pytest.raises(Unavailable, match="stuck"):
                 stuck.read_file()

@@ -16,9 +16,10 @@ from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, StateIndex
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.child_process import CHANNEL_VARIABLE
 from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import REQUEST_BYTES, SMALL_BYTES_MAX, CommitReader, MetaPage, read_root
+from raftcache.storage.lmdb.pages import SMALL_BYTES_MAX, CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.lmdb.state import LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
