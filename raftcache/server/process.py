@@ -13,7 +13,6 @@ Rules of this file:
 
 import asyncio
 import contextlib
-import gc
 import os
 import random
 import secrets
@@ -53,6 +52,7 @@ from raftcache.server.quarantine_gc import QuarantineGc
 from raftcache.server.settings import engine_settings, fit_to_memory, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
 from raftcache.server.system.bind import bind_listener
+from raftcache.server.system.garbage_collector import GarbageCollector
 from raftcache.server.system.interpreter import require_assertions
 from raftcache.server.system.memory import MemoryMonitor, map_large_blocks
 from raftcache.server.system.process_count import joined_nodes, usable_cores
@@ -87,13 +87,6 @@ DRAIN_POLL_SECONDS = 0.02
 GIL_SWITCH_SECONDS = 0.0005
 """The interpreter's switch interval. A thread that returns from fdatasync may wait this long for the GIL. CPython's
 default of 5 ms would add as much time as a whole batch of writes takes.
-"""
-GARBAGE_THRESHOLDS = (10_000, 5, 400)
-"""The thresholds of Python's garbage collector. With the defaults (700, 10, 10) it takes up to a tenth of a busy node's
-CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. Requests create no
-reference cycles, and `MemoryMonitor.collect_garbage_if_due` frees those of long-lived objects.
-
-A collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms.
 """
 HEALTH_SECONDS = 0.2
 """How often the status of the gRPC health service is updated. That is fast compared with any probe, and cheap compared
@@ -142,6 +135,7 @@ class NodeProcess:
         self._on_ready = on_ready
         self._clock = NodeClock()
         self._memory = MemoryMonitor(config.limits.memory_bytes_max, self._clock)
+        self._garbage_collector = GarbageCollector(self._memory, self._clock, time.thread_time_ns)
         self._config = fit_to_memory(config, self._memory.limit_bytes)
         self._stopping = asyncio.Event()
         self._draining = False
@@ -400,12 +394,8 @@ class NodeProcess:
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
         lag = self._lag_monitor(telemetry)
         try:
-            # The garbage collector may skip what lives as long as the process. That excludes the replicas.
-            gc.collect()
-            gc.freeze()
-            node.open()
+            self._garbage_collector.start(node.open)
             self._opened = True
-            gc.set_threshold(*GARBAGE_THRESHOLDS)
             # Count after recovery, because the descriptors that it opened are not available to clients.
             for_clients = open_files.for_clients(self._files_max)
             if for_clients < config.limits.connections_max:
@@ -504,7 +494,7 @@ class NodeProcess:
             checks = readiness_checks(node, draining=self._draining, users=self._access.authorizer.state)
             health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
             await self._update_shared_listeners(node, shared)
-            self._memory.collect_garbage_if_due(time.thread_time_ns)
+            self._garbage_collector.maybe_collect()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):
                     await self._stopping.wait()

@@ -22,6 +22,7 @@ from raftcache.node.auth_sync import AuthSync
 from raftcache.server import process
 from raftcache.server.access_control import AccessControl
 from raftcache.server.listeners import ListenerGroup
+from raftcache.server.system import garbage_collector
 from raftcache.server.system.audit_output import ACCESS_FILE
 from tests.framework.auth import ADDRESS, AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, administer
@@ -132,7 +133,7 @@ async def test_a_process_catches_up_before_it_opens_its_client_ports(
     monkeypatch.setattr(AuthSync, "catch_up", catch_up)
     monkeypatch.setattr(ListenerGroup, "start", listen)
     # A node tunes the garbage collector, which would affect all later tests.
-    monkeypatch.setattr(process, "gc", Mock())
+    monkeypatch.setattr(garbage_collector, "gc", Mock())
     ports = {f"listen.{name}": "127.0.0.1:0" for name in ("client", "peer", "admin")}
     node = process.NodeProcess(settings(tmp_path, REQUIRED | ports), on_ready=lambda _: node.stop())
     await node.run()

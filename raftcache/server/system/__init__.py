@@ -1,6 +1,7 @@
 """The operating system as a node uses it.
 
 - `memory`: the memory limit and the free memory, with cgroups.
+- `garbage_collector`: tunes Python's garbage collector, and runs its full collections.
 - `open_files`: the file descriptor limit, and the clients' share of it.
 - `process_count`: how many node processes a host runs.
 - `audit_output`: writes the audit log to files or to standard error.

@@ -13,25 +13,17 @@ Caveat: without a cgroup, other processes on the machine are not seen.
 
 import contextlib
 import ctypes
-import gc
 import mmap
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
+from raftcache.clock import NS_PER_SECOND, Clock
 
 RESERVE_BYTES_MAX = 512 << 20
 """The most memory that a node keeps in reserve by refusing writes. The reserve lets it finish the requests that it has
 already accepted, so this is twice the default of `limits.in_flight_bytes_max`.
-"""
-COLLECTION_INTERVAL_NS_MIN = 10 * NS_PER_SECOND
-COLLECTION_INTERVAL_FACTOR = 1000
-"""The least time between two full garbage collections, as a multiple of what one takes."""
-LONG_COLLECTION_NS = 25 * NS_PER_MS
-"""A collection blocks the event loop, for about a microsecond per object. So unless memory is short, that factor is added
-once more for each such time: a collection of 35 ms is repeated after 70 s, and one of 300 ms after an hour.
 """
 
 
@@ -64,15 +56,13 @@ class MemoryMonitor:
         self._statm = process / "statm"
         self._texts: dict[Path, str] = {}
         self._cgroups = list(cgroups(process, "memory"))
-        self._collected_at_ns = clock.monotonic_ns()
-        self._collection_cpu_ns = 0
         self._read_cgroups()
 
     def free_bytes(self) -> int:
         """Returns how many bytes the process may still allocate. It is cheap enough to call on every tick."""
         if self._clock.monotonic_ns() - self._read_ns >= NS_PER_SECOND:
-            if self._is_short():
-                _trim_heap()
+            if self.is_short():
+                trim_heap()
             self._read_cgroups()
         return max(0, self._own_bytes_max - self.own_bytes())
 
@@ -84,23 +74,7 @@ class MemoryMonitor:
         """Returns whether optional work may take more memory, and still causes no eviction or refused write."""
         return self.free_bytes() > 2 * memory_reserve(self.limit_bytes)
 
-    def collect_garbage_if_due(self, cpu_ns: Callable[[], int]) -> None:
-        """Frees all unreachable reference cycles from time to time, and returns the free memory to the kernel.
-
-        Closed connections are such cycles, and so are replaced state machines with their indexes. Python collects old
-        objects only after the number of objects has grown a lot, which takes days or for ever under a steady load.
-        """
-        now_ns = self._clock.monotonic_ns()
-        factor = COLLECTION_INTERVAL_FACTOR
-        if not self._is_short():
-            factor *= 1 + self._collection_cpu_ns // LONG_COLLECTION_NS
-        if now_ns - self._collected_at_ns >= max(COLLECTION_INTERVAL_NS_MIN, factor * self._collection_cpu_ns):
-            began_ns = cpu_ns()
-            gc.collect()
-            _trim_heap()
-            self._collected_at_ns, self._collection_cpu_ns = now_ns, cpu_ns() - began_ns
-
-    def _is_short(self) -> bool:
+    def is_short(self) -> bool:
         """Returns whether so little memory is free that the node may soon refuse writes."""
         return self._own_bytes_max - self.own_bytes() < 2 * memory_reserve(self.limit_bytes)
 
@@ -164,7 +138,7 @@ def _read_text(path: Path) -> str:
         return ""
 
 
-def _trim_heap() -> None:
+def trim_heap() -> None:
     """Returns freed memory to the kernel. glibc would keep it, and the node would look full for ever. Other allocators
     need no call.
     """

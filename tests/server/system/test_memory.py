@@ -14,6 +14,7 @@ from raftcache.config.quantities import GIB, MIB
 from raftcache.config.settings import Config
 from raftcache.config.validation import check
 from raftcache.server.settings import fit_to_memory
+from raftcache.server.system.garbage_collector import GarbageCollector
 from raftcache.server.system.memory import MemoryMonitor
 from tests.framework.fakes.clock import ManualClock
 
@@ -111,9 +112,10 @@ def test_garbage_is_collected_as_often_as_its_cost_allows(
     """A costly collection is repeated later, unless memory is short. Each returns the free memory to the kernel."""
     clock, cpu_ns, collected = ManualClock(), itertools.count(0, cost_ms * 1_000_000), []
     memory = MemoryMonitor(limit_mib * MIB, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    collector = GarbageCollector(memory, clock, cpu_ns.__next__)
     with patch("gc.collect") as collect, patch("ctypes.CDLL") as libc:
         for second in range(1, 41):
             clock.advance_ns(NS_PER_SECOND)
-            memory.collect_garbage_if_due(cpu_ns.__next__)
+            collector.maybe_collect()
             collected += [second] * (collect.call_count - len(collected))
     assert (seconds, len(seconds)) == (collected, libc().malloc_trim.call_count)

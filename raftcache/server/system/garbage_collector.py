@@ -1,0 +1,51 @@
+"""Tunes Python's garbage collector, and runs its full collections.
+
+Requests create no reference cycles, but closed connections and replaced state machines do. Python collects such old
+objects only after the number of objects has grown a lot, which may never happen under a steady load.
+"""
+
+import gc
+from collections.abc import Callable
+
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
+from raftcache.server.system.memory import MemoryMonitor, trim_heap
+
+THRESHOLDS = (10_000, 5, 400)
+"""With the defaults (700, 10, 10) the collector takes up to a tenth of a busy node's CPU time, in pauses of 10 to 30 ms.
+With these, a collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms.
+"""
+INTERVAL_NS_MIN = 10 * NS_PER_SECOND
+INTERVAL_FACTOR = 1000
+"""The least time between two full collections, as a multiple of what one takes."""
+LONG_COLLECTION_NS = 25 * NS_PER_MS
+"""Longer collections are rarer still, unless memory is short: one of 35 ms is repeated after 70 s, and one of 300 ms
+after an hour. They block the event loop for about a microsecond per object.
+"""
+
+
+class GarbageCollector:
+    """Runs full collections as often as their cost allows."""
+
+    def __init__(self, memory: MemoryMonitor, clock: Clock, cpu_ns: Callable[[], int]) -> None:
+        self._memory = memory
+        self._clock = clock
+        self._cpu_ns = cpu_ns
+        self._collected_at_ns, self._cost_ns = clock.monotonic_ns(), 0
+
+    def start(self, open_replicas: Callable[[], None]) -> None:
+        """Exempts the present objects from all collections, but not the replicas, which may be replaced."""
+        gc.collect()
+        gc.freeze()
+        open_replicas()
+        gc.set_threshold(*THRESHOLDS)
+
+    def maybe_collect(self) -> None:
+        """Runs a full collection if one is due, and returns the free memory to the kernel."""
+        now_ns, factor = self._clock.monotonic_ns(), INTERVAL_FACTOR
+        if not self._memory.is_short():
+            factor *= 1 + self._cost_ns // LONG_COLLECTION_NS
+        if now_ns - self._collected_at_ns >= max(INTERVAL_NS_MIN, factor * self._cost_ns):
+            began_ns = self._cpu_ns()
+            gc.collect()
+            trim_heap()
+            self._collected_at_ns, self._cost_ns = now_ns, self._cpu_ns() - began_ns
