@@ -26,7 +26,7 @@ def of_drop(namespace: admin_pb2.Namespace) -> str:
 
 
 def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSettings) -> str:
-    """Returns a warning if `change` would make `namespace` evict keys, or else "". The cause is a lower limit, or a
+    """Returns a warning if `change` may make `namespace` evict stored keys, or else "". The cause is a lower limit, or a
     policy that may evict more kinds of keys.
 
     An unchanged or raised limit alone causes no warning, because a full cache is often a little above its limit.
@@ -40,24 +40,31 @@ def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSetti
                 new.ClearField(limit)
     if _reach(new) and (new.bytes_max or new.keys_max) and (namespace.statistics_hidden or namespace.silent_shards):
         return f"this may evict keys of namespace {namespace.name}, which holds {_content(namespace)}"
-    return _eviction(namespace, new, added_keys=0, added_bytes=0)
+    at_limit = _eviction(namespace, new, added_keys=0, added_bytes=0)
+    return at_limit or (_possible_eviction(namespace, new) if _reach(new) > _reach(old) else "")
 
 
 def of_writes(namespace: admin_pb2.Namespace, *, keys: int, size_bytes: int) -> str:
     """Returns a warning if adding `keys` keys of `size_bytes` in total would make `namespace` evict stored keys, or
     else "". It judges by the namespace's known statistics.
     """
-    return _eviction(namespace, namespace.settings, added_keys=keys, added_bytes=size_bytes)
+    at_limit = _eviction(namespace, namespace.settings, added_keys=keys, added_bytes=size_bytes)
+    return at_limit or (_possible_eviction(namespace, namespace.settings) if namespace.limited_by else "")
 
 
 def of_import(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning if an import of unknown size may evict keys from `namespace`, or else ""."""
-    settings = namespace.settings
+    return _possible_eviction(namespace, namespace.settings)
+
+
+def _possible_eviction(namespace: admin_pb2.Namespace, settings: admin_pb2.NamespaceSettings) -> str:
+    """Returns a warning that says when `namespace` evicts under `settings`, or "" if it has no policy or no keys."""
     limits = [format_bytes(settings.bytes_max)] if settings.bytes_max else []
     limits += [plural(settings.keys_max, "key")] if settings.keys_max else []
-    limits += ["the space on its nodes"] if namespace.limited_by else []
-    if limits and _reach(settings) and (namespace.keys or namespace.statistics_hidden or namespace.silent_shards):
-        return f"this evicts keys if namespace {namespace.name} outgrows {' or '.join(limits)}; it holds {_content(namespace)}"
+    limits += ["the space on its nodes"]
+    if _reach(settings) and (namespace.keys or namespace.statistics_hidden or namespace.silent_shards):
+        keys = "keys" if _reach(settings) == _ANY_KEY else "keys with a TTL"
+        return f"this evicts {keys} if namespace {namespace.name} outgrows {' or '.join(limits)}; it holds {_content(namespace)}"
     return ""
 
 

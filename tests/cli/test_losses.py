@@ -84,6 +84,10 @@ def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
     [
         ({"settings": {"eviction": "EVICTION_NONE"}}, "namespace set pages --evict ttl"),
         ({"settings": {"eviction": "EVICTION_TTL"}}, "namespace set pages --evict lru"),
+        ({"settings": {"eviction": "EVICTION_NONE", "keys_max": 0}}, "namespace set pages --evict lru"),
+        ({"settings": {"eviction": "EVICTION_TTL"}}, "namespace set pages --evict lru --max-keys 5000"),
+        ({"settings": {"keys_max": 0}}, "import --namespace pages --timeout 2s"),
+        ({"settings": {"keys_max": 0}, "limited_by": ["disk of n1"]}, "debug bench --namespace pages --timeout 2s"),
         ({"silent_shards": [2]}, "namespace set pages --max-bytes 1GiB"),
         ({"statistics_hidden": True}, "namespace set pages --max-bytes 1GiB"),
         ({}, "debug bench --namespace pages --timeout 2s"),
@@ -97,10 +101,20 @@ def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
 def test_an_indirect_or_uncertain_eviction_needs_yes(
     run: Run, pages: admin_pb2.Namespace, state: dict[str, Any], command: str
 ) -> None:
-    """A new policy enforces an old limit, unknown keys may exceed a new one, and new keys displace stored ones."""
+    """A new policy needs no limit, unknown keys may exceed a new limit, and new keys displace stored ones."""
     pages.MergeFrom(admin_pb2.Namespace(**state))
     refused = run(*command.split())
     assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "evict" in refused.stderr)
+
+
+@pytest.mark.parametrize("unknown", [{}, {"silent_shards": [2]}, {"statistics_hidden": True}])
+def test_a_new_policy_asks_unless_the_namespace_is_known_to_be_empty(
+    run: Run, pages: admin_pb2.Namespace, unknown: dict[str, Any]
+) -> None:
+    """A first installation gives `default` its policy without a confirmation."""
+    pages.CopyFrom(admin_pb2.Namespace(name="pages", **unknown))
+    expected = ExitCode.PRECONDITION if unknown else ExitCode.OK
+    assert expected == run("namespace", "set", "pages", "--evict", "lru").exit_code
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,8 @@ def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Ta
     """Change settings of a namespace.
 
     Settings that are not given stay as they are. With a limit below what is stored, the namespace evicts the excess, or
-    refuses to grow. The command asks before it causes evictions.
+    refuses to grow. A policy also evicts when disk or memory runs short. The command asks before it lets stored keys be
+    evicted.
 
     \b
     raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
