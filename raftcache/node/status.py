@@ -78,8 +78,8 @@ class ReplicaStatus(Struct, kw_only=True):
     """Whether the replica is still applying the log that it found at its start."""
     verifying: bool
     """Whether the replica cannot use its state yet, because its checkpoint is being checked for damage."""
-    verified_percent: int
-    """The percentage of its records that this check has read."""
+    verification_progress: str
+    """How far this check has got, or "" if there is none."""
     state_lost: bool
     """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
     unreachable_logs: list[ReplicaId]
@@ -246,7 +246,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         log_incomplete=log_incomplete,
         replaying=replica.is_replaying and raft.promotable(),
         verifying=replica.is_verifying and not replica.stopped,
-        verified_percent=replica.state.verified_percent,
+        verification_progress=replica.state.verification_progress if replica.is_verifying else "",
         state_lost=replica.has_lost_state,
         unreachable_logs=engine.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import red, wrap, yellow
-from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, plural
+from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, join_names, plural
 from raftcache.clock import SystemClock
 
 ENTRIES_PER_CODE_MAX = 5
@@ -14,20 +14,28 @@ ENTRIES_PER_CODE_MAX = 5
 
 def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
     """Returns up to two paragraphs: the cluster's problems, and its notices of what needs attention soon."""
-    paragraphs = []
+    paragraphs, names = [], {each.node: each.name for each in cluster.nodes}
     for heading, severity in ((red("problems:"), "problem"), (yellow("soon:"), "notice")):
-        # Group findings that differ only in their shard: a full disk affects every shard on it.
         alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
         for finding in cluster.findings:
             if finding.severity == severity:
-                trouble = re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
-                alike.setdefault((finding.node, trouble), []).append(finding)
+                alike.setdefault(_group_key(finding, names), []).append(finding)
         if alike:
-            paragraphs.append("\n".join([heading, *_format_groups(alike.values())]))
+            paragraphs.append("\n".join([heading, *_format_groups(alike.values(), names)]))
     return paragraphs
 
 
-def _format_groups(groups: Iterable[list[admin_pb2.Finding]]) -> Iterator[str]:
+def _group_key(finding: admin_pb2.Finding, names: dict[int, str]) -> tuple[int, str]:
+    """Returns what the findings of one entry have in common. They may differ in their shard, because a full disk
+    affects every shard on it. Notices may instead differ in their node and sizes, because disks fill up together.
+    """
+    node = f"node {names.get(finding.node)} ({finding.node})"
+    if finding.severity == "notice" and node in finding.text:
+        return 0, re.sub(r"[\d,]+ MiB", "", finding.text.replace(node, ""))
+    return finding.node, re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
+
+
+def _format_groups(groups: Iterable[list[admin_pb2.Finding]], names: dict[int, str]) -> Iterator[str]:
     """Yields the text of each group of equal findings. It shows only a few groups of each kind (`code`), so that a
     frequent problem does not push a rare one off the screen.
     """
@@ -35,15 +43,17 @@ def _format_groups(groups: Iterable[list[admin_pb2.Finding]]) -> Iterator[str]:
     for group in groups:
         counts[group[0].code] += 1
         if counts[group[0].code] <= ENTRIES_PER_CODE_MAX:
-            yield _format_group(group)
+            yield _format_group(group, names)
     if more := sum(max(0, count - ENTRIES_PER_CODE_MAX) for count in counts.values()):
         yield wrap(f"{more:,} more of the same kinds: see `raftcache status -o json`", prefix="  ")
 
 
-def _format_group(alike: list[admin_pb2.Finding]) -> str:
-    """Formats findings that differ only in their shard as one entry, with the earliest start time."""
+def _format_group(alike: list[admin_pb2.Finding], names: dict[int, str]) -> str:
+    """Formats a group of findings as one entry, with the earliest start time."""
     first, *more = alike
-    lines = [wrap(first.text + (f" (and {plural(len(more), 'more shard')})" if more else ""), prefix="  ")]
+    nodes = [names[each.node] for each in more if each.node != first.node]
+    others = f"likewise {join_names(nodes)}" if nodes else f"and {plural(len(more), 'more shard')}"
+    lines = [wrap(first.text + (f" ({others})" if more else ""), prefix="  ")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
         lines.append(f"    since: {format_timestamp(since_ms)} ({format_age(SystemClock().wall_ms() - since_ms)} ago)")
     if first.advice:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from raftcache.cli.terminal import green, red, table, yellow
-from raftcache.cli.toolkit.output import format_timestamp
+from raftcache.cli.toolkit.output import format_timestamp, join_names
 from raftcache.config.quantities import MIB
 from raftcache.telemetry.facts import NodeFacts
 
@@ -36,7 +36,6 @@ UNIFORM_SETTINGS = {
     **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.transaction_bytes_max"), WARNING),
 }
 """The settings that should be equal on all nodes, each with the verdict for a difference."""
-NAMES_SHOWN_MAX = 5
 
 
 @dataclass(slots=True)
@@ -97,17 +96,11 @@ def report_text(results: list[CheckResult]) -> str:
     verdicts = {FAILURE: red("FAILURE"), WARNING: yellow("WARNING"), OK: green("ok")}
     rows = []
     for result in sorted(results, key=lambda each: list(verdicts).index(each.verdict)):
-        details = f"{_join_names(result.nodes)}: {result.text}" if result.nodes else result.text
+        details = f"{join_names(result.nodes)}: {result.text}" if result.nodes else result.text
         rows.append((result.check, verdicts[result.verdict], details))
         if result.advice:
             rows.append(("", "", f"to do: {result.advice}"))
     return table(("CHECK", "RESULT", "DETAILS"), rows, fit=True)
-
-
-def _join_names(names: list[str]) -> str:
-    """Joins the first few names with commas, and adds how many more there are."""
-    more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
@@ -215,7 +208,7 @@ def describe_differences(values: list[tuple[str, object]]) -> str:
     names: dict[object, list[str]] = {}
     for name, value in values:
         names.setdefault(value, []).append(name)
-    return "; ".join(f"{value} on {_join_names(some)}" for value, some in names.items()) if len(names) > 1 else ""
+    return "; ".join(f"{value} on {join_names(some)}" for value, some in names.items()) if len(names) > 1 else ""
 
 
 def _check_uniform_settings(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
@@ -244,4 +237,4 @@ def _check_connections(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     for node in nodes:
         if missed := [running[other] for other in node.facts.unreachable if other in running]:
             advice = "check firewalls and listen.advertise; `raftcache events --event peer_unreachable` has the error"
-            yield CheckResult("ports", FAILURE, f"no connection to {_join_names(missed)}", advice, [node.name])
+            yield CheckResult("ports", FAILURE, f"no connection to {join_names(missed)}", advice, [node.name])

@@ -35,6 +35,11 @@ SETTLE_SECONDS = 2.0
 """How long to wait before a missing connection is checked again. A node that has just started connects to all others
 within this time.
 """
+CHECK_OF_NOTICE = {
+    **dict.fromkeys(("too_few_hosts", "too_few_zones", "under_replicated"), "replicas"),
+    **dict.fromkeys(("disk_short", "disk_outpaced"), "disk"),
+}
+"""The check under which a notice is reported, if that is not `cluster`."""
 NOTICES_CHECKED_DIRECTLY = ("certificate_expires", "upgrade_unfinished")
 """The codes of the status notices that the doctor skips, because its own checks report the same problems."""
 DIAL_SECONDS = 2.0
@@ -119,7 +124,7 @@ def _check_notices(cluster: Cluster) -> Iterator[CheckResult]:
         if finding.severity == "notice" and finding.code not in NOTICES_CHECKED_DIRECTLY:
             by_code.setdefault(finding.code, []).append(finding)
     for code, (first, *more) in by_code.items():
-        check = "replicas" if code in ("too_few_hosts", "too_few_zones", "under_replicated") else "cluster"
+        check = CHECK_OF_NOTICE.get(code, "cluster")
         yield CheckResult(check, WARNING, first.text + (f" (and {len(more)} more)" if more else ""), first.advice)
 
 

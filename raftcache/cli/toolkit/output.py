@@ -110,6 +110,12 @@ def note(text: str) -> None:
     click.echo(text, err=True)
 
 
+def join_names(names: list[str], shown_max: int = 5) -> str:
+    """Joins the first few names with commas, and adds how many more there are."""
+    more = len(names) - shown_max
+    return ", ".join(names[:shown_max]) + (f" and {more} more" if more > 0 else "")
+
+
 def plural(count: int, noun: str) -> str:
     """Returns a count with its noun in the right number, as in `1 key` or `2,000 keys`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"

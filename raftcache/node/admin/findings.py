@@ -15,8 +15,8 @@ PROBLEMS: Final = {
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
     "no_usable_state": "start its other nodes if they are down; otherwise restore a backup, or run `raftcache debug recover`; see `raftcache help corruption`",
     "disk_full": "free disk space before you restart the node; see `raftcache help disk-full`",
-    "memory_full": "`raftcache namespace list` shows what uses the memory; see `raftcache help troubleshooting`",
-    "shard_full": "delete keys, or give its nodes more disk space or memory; see `raftcache help disk-full`",
+    "memory_full": "`raftcache namespace list` shows what uses the memory, and which caches lack an eviction policy; see `raftcache help troubleshooting`",
+    "shard_full": "delete keys, let caches evict with `raftcache namespace set NAME --evict s3fifo`, or give its nodes more disk space or memory; see `raftcache help disk-full`",
     "disk_slow": "find what else uses the disk, or replace it; see `raftcache help slow-disk`",
     "log_damaged": "the node repairs it; check its disk; see `raftcache help corruption`",
     "log_incomplete": "check the disk, and keep the shard's other nodes running if it has any; see `raftcache help corruption`",
@@ -37,7 +37,7 @@ PROBLEMS: Final = {
 """The advice for each code of a problem. A problem makes the cluster unhealthy."""
 
 NOTICES: Final = {
-    "disk_short": "grow the disk, add or replace nodes, or store less; see `raftcache help disk-full`",
+    "disk_short": "grow the disk, add or replace nodes, delete keys, or let caches evict with `raftcache namespace set NAME --evict s3fifo`; see `raftcache help disk-full`",
     "disk_outpaced": "nothing, if that disk is meant to be slower; see `raftcache help slow-disk`",
     "certificate_expires": "renew it; see `raftcache help certificates`",
     "backup_overdue": "read the output of `raftcache backup schedule`, or start it; if you have ended it on purpose: `raftcache backup expect never`",
@@ -54,7 +54,7 @@ NOTICES: Final = {
     "node_not_joined": "run that command, or lower `--processes` if you have decommissioned that node; see `raftcache help cores`",
     "node_drained": "`raftcache node undrain` lets it lead again",
     "upgrade_unfinished": "finish it once you will not go back; see `raftcache help upgrade`",
-    "pinned_near_limit": "more nodes do not help: give its nodes more room, or make it sharded; see `raftcache help hot-shard`",
+    "pinned_near_limit": "more nodes do not help: give its nodes more room, make it sharded, or let it evict if it is a cache; see `raftcache help hot-shard`",
     "node_notice": "",
 }
 """The advice for each code of a notice. A notice needs attention, but the cluster still counts as healthy."""

@@ -206,7 +206,7 @@ def _shard_findings(
     for replica in shard.replicas:
         if (report := reports.get(replica.replica)) is None:
             continue
-        verifying = f"{report.verified_percent} % done; it cannot lead or serve yet" if report.verifying else ""
+        verifying = f"{report.verification_progress}; it cannot lead or serve yet" if report.verifying else ""
         for why, code, state in (
             (report.stopped, "replica_stopped", "stopped"),
             (report.log_incomplete, "log_incomplete", "has an incomplete log"),

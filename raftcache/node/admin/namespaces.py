@@ -290,7 +290,8 @@ def _no_quota_note(namespace: Namespace) -> str:
     """Returns a note to append to a message if `namespace` has an eviction policy and no limit, or else ""."""
     if namespace.eviction is Eviction.NONE or namespace.is_limited():
         return ""
-    return "; it has no limit, and evicts beyond its part of each node's disk and memory"
+    keys = "only keys with a TTL" if namespace.eviction is Eviction.TTL else "keys"
+    return f"; it has no limit, and evicts {keys} when disk or memory runs short"
 
 
 def _may_lose_keys(*, old: Namespace, new: Namespace) -> bool:

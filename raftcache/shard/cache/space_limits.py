@@ -151,7 +151,7 @@ class SpaceLimiter:
         size -= sum([namespaces.usage(number).record_bytes for number in namespaces.dropped_with_keys()])
         caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
         slots = sum([hi - lo for lo, hi in replica.machine.ranges])
-        evictable = {number: _evictable_keys(table, number) for number in caches}
+        evictable = {number: table.evictable_keys(number) for number in caches}
         return _MeasuredState(replica, table, slots, size, pages, file_bytes, reusable, evictable)
 
     def _limit_disk(self, report: SpaceReport, states: dict[ShardId, _MeasuredState], file_bytes: int) -> None:
@@ -234,7 +234,7 @@ class SpaceLimiter:
             table = states[shard].table
             keys = table.namespaces.usage(number).keys
             limit = report.keys_max[shard, number] = keys + growth // _memory_per_key(table, number)
-            _note_if_reached(report, number, "memory", used=keys, limit=limit)
+            _note_if_reached(report, number, "memory", evictable=table.evictable_keys(number), growth=limit - keys)
 
 
 def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[ShardId, _MeasuredState]) -> None:
@@ -243,18 +243,18 @@ def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[S
     if budget - used > DISK_MARGIN_BYTES:
         return
     for shard, state in states.items():
-        for number, keys in state.evictable_keys.items():
-            usage = state.table.namespaces.usage(number)
-            holdings.append(CacheHolding(shard, state.slots, number, usage.record_bytes * keys // max(1, usage.keys)))
+        for number in state.evictable_keys:
+            size = state.table.evictable_bytes(number)
+            holdings.append(CacheHolding(shard, state.slots, number, size))
     for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
         size = states[shard].table.namespaces.usage(number).record_bytes
         report.bytes_max[shard, number] = min(size + growth, report.bytes_max.get((shard, number), UNLIMITED))
-        _note_if_reached(report, number, resource, used=size, limit=size + growth)
+        _note_if_reached(report, number, resource, evictable=states[shard].table.evictable_bytes(number), growth=growth)
 
 
-def _note_if_reached(report: SpaceReport, namespace: int, resource: str, *, used: int, limit: int) -> None:
+def _note_if_reached(report: SpaceReport, namespace: int, resource: str, *, evictable: int, growth: int) -> None:
     # An eviction leaves a cache a little below its limit.
-    if used > limit * 15 // 16:
+    if evictable > 15 * growth:
         report.reached[namespace] = sorted({resource, *report.reached.get(namespace, ())})
 
 
@@ -269,13 +269,6 @@ def _file_bytes_without_quota(state: _MeasuredState) -> int:
     sizes = {number: state.table.namespaces.usage(number).record_bytes for number in shares}
     unlimited = sum([sizes[number] for number in state.evictable_keys if shares[number].bytes_max == UNLIMITED])
     return state.file_bytes * unlimited // max(1, sum(sizes.values()))
-
-
-def _evictable_keys(table: KeyTable, namespace: int) -> int:
-    used, policy = table.namespaces.usage(namespace), table.eviction_policies.get(namespace)
-    if table.namespaces.evicting[namespace] is Eviction.TTL:
-        return used.expiring
-    return policy.queues.count if policy is not None and policy.complete else used.keys
 
 
 def _memory_per_key(table: KeyTable, namespace: int) -> int:

@@ -8,7 +8,6 @@ from typing import Final
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.statemachine.model.slots import is_pinned
-from raftcache.statemachine.tables.namespaces import Eviction
 
 RESERVES: Final = 3
 """An automatic split leaves about this many times `storage.disk_free_bytes_min` free."""
@@ -26,7 +25,6 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
     Data that may be evicted counts as free space, because it gives way when the disk runs short.
     """
     metadata = registry.metadata
-    evicting = [each.number for each in metadata.namespaces.by_name.values() if each.eviction is not Eviction.NONE]
     free, copy_bytes, work = float(env.disk_free()), 0.0, "store more data"
     for replica in registry.replicas.values():
         if replica.machine is None or not replica.is_open:
@@ -35,7 +33,7 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
         used = {each.number: table.usage(each.number).record_bytes for each in metadata.namespaces.by_name.values()}
         if not (total := sum(used.values())):
             continue
-        evictable = size * sum(used[number] for number in evicting) / total
+        evictable = size * sum(map(replica.machine.table.evictable_bytes, used.keys() & table.evicting)) / total
         free += evictable
         pinned = max((used[number] for number in used if is_pinned(number)), default=0)
         splits = metadata.settings.split and pinned <= SLOT_SHARE_MAX * total

@@ -376,6 +376,18 @@ class KeyTable:
             if not in_log:
                 self.hits.setdefault(namespace, []).append(key)
 
+    def evictable_keys(self, namespace: int) -> int:
+        """Estimates how many keys of a namespace its policy may evict. It must have a policy."""
+        used, policy = self.namespaces.usage(namespace), self.eviction_policies.get(namespace)
+        if self.namespaces.evicting[namespace] is Eviction.TTL:
+            return used.expiring
+        return policy.queues.count if policy is not None and policy.complete else used.keys
+
+    def evictable_bytes(self, namespace: int) -> int:
+        """Estimates the size of the `evictable_keys`, as if all keys were equally large."""
+        used = self.namespaces.usage(namespace)
+        return used.record_bytes * self.evictable_keys(namespace) // max(1, used.keys)
+
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
         """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 

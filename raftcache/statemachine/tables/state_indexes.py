@@ -42,6 +42,8 @@ class StateIndexes:
         self.abandoned = False
         self.count = 0
         """The number of records that were added."""
+        self.preloaded_percent = 0
+        """How much of the state's file was read into the page cache before the first record."""
         self.checksums = RecordChecksums()
         self.block_starts: list[bytes] = []
         self.fingerprints: list[str] = []
@@ -75,6 +77,10 @@ class StateIndexes:
         for namespace, eviction in namespaces.evicting.items():
             if eviction is not Eviction.TTL:
                 self.eviction_policies[namespace] = LoadedKeys()
+
+    def on_preloaded(self, percent: int) -> None:
+        """Sets `preloaded_percent`."""
+        self.preloaded_percent = percent
 
     def add(self, records: list[tuple[bytes, bytes]]) -> None:
         """Indexes the next `(record key, record)` of the data table, in key order. The records need no values."""

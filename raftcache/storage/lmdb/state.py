@@ -157,8 +157,11 @@ def _verify_in_child(
     arguments = os.path.abspath(path), root.hex(), str(cache_bytes), str(int(indexes is not None))
     with closing(ChildProcess(verify_checkpoint.__name__, *arguments)) as child:
         lines = _lines_of(child, task)
-        while (line := next(lines)).startswith(b"[") and indexes is not None:
-            task.call_on_loop(partial(indexes.add, verify_checkpoint.RECORDS.decode(line)))
+        while not (line := next(lines))[:1].isalpha() and indexes is not None:
+            step = verify_checkpoint.STEP.decode(line)
+            task.call_on_loop(
+                partial(indexes.on_preloaded, step) if isinstance(step, int) else partial(indexes.add, step)
+            )
     verdict = line + b"\n"
     if verdict.startswith(verify_checkpoint.DAMAGED):
         raise Corruption(verdict.removeprefix(verify_checkpoint.DAMAGED).decode(errors="replace").strip())

@@ -1,17 +1,18 @@
 """The child process that verifies one commit of an LMDB file.
 
 Its arguments are the file, the commit's meta page in hexadecimal, the bytes of page cache that it may fill, and 1 if the
-parent builds indexes. In that case it sends a line of `RECORDS` for each step, and keeps nothing of them. Its last line
+parent builds indexes. In that case it sends a line for each `VerifierStep`, and keeps nothing of them. Its last line
 is its verdict: `INTACT`, or `DAMAGED` and a description. Its imports stay few, so that it starts quickly.
 """
 
 import os
 import sys
+from collections.abc import Callable
 from contextlib import closing, suppress
 
 from raftcache.errors import Corruption
 from raftcache.formats import JsonFormat
-from raftcache.statemachine.verification import IndexRecords, require_intact
+from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.fs.prefetch import BYTES_IN_FLIGHT_MAX
@@ -19,26 +20,28 @@ from raftcache.storage.lmdb.pages import CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
-RECORDS: JsonFormat[list[tuple[bytes, bytes]]] = JsonFormat(
-    "a line of verified records", list[tuple[bytes, bytes]], ChildProcessError
-)
+VerifierStep = int | list[tuple[bytes, bytes]]
+"""The percentage of the file that is preloaded into the page cache, or the next verified records."""
+STEP: JsonFormat[VerifierStep] = JsonFormat("a step of a verification", VerifierStep, ChildProcessError)
 
 
-def verdict_on(path: str, root: bytes, cache_bytes: int, index: IndexRecords | None = None) -> bytes:
+def verdict_on(
+    path: str, root: bytes, cache_bytes: int, on_step: Callable[[VerifierStep], None] | None = None
+) -> bytes:
     """Verifies the LMDB commit whose meta page is `root`, in the file at `path`. Returns `INTACT`, or `DAMAGED`
     followed by a description.
     """
     try:
         with closing(CommitReader(path, root)) as reader:
             if reader.meta.file_bytes <= cache_bytes:
-                load_into_page_cache(path, reader.meta.file_bytes)
-            require_intact(reader, index)
+                load_into_page_cache(path, reader.meta.file_bytes, on_step)
+            require_intact(reader, on_step)
     except Corruption as damage:
         return DAMAGED + damage.message.encode(errors="replace") + b"\n"
     return INTACT
 
 
-def load_into_page_cache(path: str, size: int) -> None:
+def load_into_page_cache(path: str, size: int, on_percent: Callable[[int], None] | None = None) -> None:
     """Reads the first `size` bytes of the file at `path` into the page cache, from front to back, and ignores errors.
 
     Verification visits the pages in the order of their keys. After random writes that is a random order in the file,
@@ -51,13 +54,16 @@ def load_into_page_cache(path: str, size: int) -> None:
             os.posix_fadvise(file.fileno(), offset, REQUEST_BYTES, os.POSIX_FADV_WILLNEED)
             if offset >= BYTES_IN_FLIGHT_MAX:
                 os.pread(file.fileno(), 1, offset - BYTES_IN_FLIGHT_MAX)
+            if on_percent is not None and (percent := 100 * offset // size) > 100 * (offset - REQUEST_BYTES) // size:
+                on_percent(percent)
 
 
 if __name__ == "__main__":
     with open_channel() as channel:
 
-        def send(records: list[tuple[bytes, bytes]]) -> None:
-            channel.write(RECORDS.encode(records) + b"\n")
+        def send(step: VerifierStep) -> None:
+            channel.write(STEP.encode(step) + b"\n")
+            channel.flush()
 
         path, root, cache_bytes, indexed = sys.argv[1:]
         channel.write(verdict_on(path, bytes.fromhex(root), int(cache_bytes), send if int(indexed) else None))

@@ -144,9 +144,14 @@ class StateStore:
         return self._verified
 
     @property
-    def verified_percent(self) -> int:
-        """How far the verification of the closed database has got."""
-        return 0 if self._building is None else self._building.percent
+    def verification_progress(self) -> str:
+        """How far the verification of the closed database has got, as a phrase for operators."""
+        indexes = self._building or self._indexes
+        if indexes is None:
+            return "queued"
+        if indexes.preloaded_percent and not indexes.count:
+            return f"{indexes.preloaded_percent} % of its file preloaded"
+        return f"{indexes.percent} % done"
 
     def take_indexes(self) -> StateIndexes | None:
         """Hands over the indexes of the records that `open` or `install` has just returned."""

@@ -410,3 +410,15 @@ def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeA
 def test_the_example_of_a_peer_address_has_the_peer_port(run: Run) -> None:
     """The hint's example address has the peer port, not the client port."""
     assert '"127.0.0.1:7401"' in run("node", "join", "n4", "--endpoint", DEAD).stderr
+
+
+def test_status_shows_a_notice_of_many_nodes_once(run: Run, admin: FakeAdmin) -> None:
+    """Equal disks fill up together. Notices that differ in more than their amounts stay apart."""
+    (cluster,) = admin.clusters
+    for day, node in enumerate(cluster.nodes, 1):
+        subject = f"node {node.name} ({node.node})"
+        for code, text in (("disk_short", f"1,00{day} MiB are free"), ("certificate_expires", f"ends in {day} days")):
+            cluster.findings.add(severity="notice", code=code, node=node.node, text=f"{subject}: {text}")
+    shown = run("status", "--endpoints", admin.address).stdout
+    assert "1,001 MiB are free (likewise n2, n3)" in shown
+    assert (1, 3) == (shown.count("are free"), shown.count("ends in"))

@@ -205,6 +205,14 @@ def test_doctor_only_warns_of_a_replica_that_is_verifying(code: str, verdict: st
     assert verdict == next(_check_status(cluster)).verdict
 
 
+def test_doctor_does_not_call_a_short_disk_ok() -> None:
+    """A disk that is half empty may still lack the room for a split."""
+    cluster = small_cluster()
+    cluster.findings.add(severity="notice", code="disk_short", text="no room to split")
+    results = run_checks([ExaminedNode("n1", SOUND)], list(_check_status(cluster)))
+    assert [(WARNING, "no room to split")] == [(each.verdict, each.text) for each in results if each.check == "disk"]
+
+
 @pytest.mark.long
 def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None:
     """The event history survives when two of three nodes are wiped and the third is killed and restarted."""

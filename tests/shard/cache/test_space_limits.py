@@ -92,6 +92,24 @@ def test_memory_limits_the_keys_of_a_cache_only() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "limit",
+    [{}, {"memory_bytes_max": EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 8_000}],
+    ids=["disk", "memory"],
+)
+def test_a_cache_with_nothing_to_evict_is_not_said_to_evict(limit: dict[str, int]) -> None:
+    """Under the policy `ttl`, only keys with a TTL reach a limit."""
+    cluster = SmallNodes(1, **limit)
+    assert "only keys with a TTL" in administer(
+        cluster.nodes, cluster.admin.create("other", NamespaceChange(eviction=Eviction.TTL))
+    )
+    cluster.create("cache", Eviction.TTL)
+    assert (160, []) == (cluster.write("cache", 160), cluster.causes("cache"))
+    cluster.write("cache", 20, ttl_ms=1 << 30)
+    assert cluster.causes("cache")
+
+
+@pytest.mark.slow
 def test_a_heap_that_does_not_shrink_causes_no_more_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
     """When another process takes memory, a cache evicts what is lacking once, though no memory becomes free."""
     monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)

@@ -186,7 +186,7 @@ def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     restart_verifying(nodes[2])
     nodes.tick(30)
     assert {"replica_verifying"} == set(findings(nodes))
-    monkeypatch.setattr(StateStore, "verified_percent", 42)
+    monkeypatch.setattr(StateStore, "verification_progress", "42 % done")
     assert "is verifying its state: 42 % done" in findings(nodes)["replica_verifying"]
     assert "states" in unready(nodes[2])
     assert _sample_replica(nodes[2].replica()).verifying

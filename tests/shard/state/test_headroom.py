@@ -17,12 +17,14 @@ from tests.framework.nodes.replica_state import checkpoint
         (NamespaceChange(), "split shard 1", "split shard 1"),
         (NamespaceChange(pinned=True), "", "compact shard 1"),
         (NamespaceChange(eviction=Eviction.LRU), "", ""),
+        (NamespaceChange(eviction=Eviction.TTL), "split shard 1", "split shard 1"),
+        (NamespaceChange(eviction=Eviction.TTL, default_ttl_ms=1 << 30), "", ""),
     ],
 )
 def test_status_warns_while_the_copy_fits(
     namespace: NamespaceChange, at_split_limit: str, at_compaction_limit: str
 ) -> None:
-    """A pinned namespace needs no room for a split, and a cache needs none at all."""
+    """A pinned namespace needs no room for a split, and keys that may be evicted need none at all."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     administer(nodes, node.administration.change_setting("split", "on"))

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -160,16 +161,20 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     for step in range(4):
         replica.put_many({b"\n\xff%d %d" % (step, key): bytes(3000) for key in range(STEP_RECORDS)})
     replica.checkpoint()
-    store, outcomes, percents = replica.store, list[RaftCacheError | None](), set[int]()
+    store, outcomes = replica.store, list[RaftCacheError | None]()
     store.close()
-    store.begin_verification(outcomes.append)
+    shown = [store.verification_progress]
+    store.begin_verification(outcomes.append, cache_bytes=1 << 30)
 
     def has_ended() -> bool:
-        percents.add(store.verified_percent)
+        shown.append(store.verification_progress)
         return bool(outcomes)
 
     home.loop.run_until(has_ended)
-    assert ([None], {0, 25, 50, 75, 100}) == (outcomes, percents)
+    steps = [text for text, _ in groupby(shown)]
+    assert ([None], ["queued", "0 % done"]) == (outcomes, steps[:2])
+    assert {"% of its file preloaded"} == {text.split(" ", 1)[1] for text in steps[2:-4]}
+    assert ["25 % done", "50 % done", "75 % done", "100 % done"] == steps[-4:]
     records, found = store.open(), store.take_indexes()
     assert records is not None
     assert found is not None
