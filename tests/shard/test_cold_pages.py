@@ -165,6 +165,22 @@ def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
     assert all(write.result.succeeded for write in writes)
 
 
+def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
+    """The disk fills while the flush is behind. `run` fails if the node does not come to rest."""
+    nodes = InProcessCluster(1, memtable_bytes=100_000)
+    leader = fill(nodes)
+    make_cold(nodes)
+    fill(nodes)
+    leader.page_cache.drop()
+    with leader.page_cache.hanging():
+        writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
+        assert leader.engine.flusher.is_behind
+        leader.disk_free = 0
+    nodes.run()
+    assert not leader.replica().unapplied
+    assert writes[0].result.succeeded
+
+
 def test_work_ends_even_if_no_page_stays_cached() -> None:
     """Pages that are evicted again and again are left to page faults."""
     nodes = InProcessCluster(1)

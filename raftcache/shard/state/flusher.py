@@ -100,8 +100,10 @@ class Flusher:
 
     @property
     def is_behind(self) -> bool:
-        """Whether entries must wait to be applied until more of the memtables is written."""
-        return self._backlog_bytes > self._backlog_bytes_max
+        """Whether entries must wait to be applied until more of the memtables is written. They never wait for a
+        flusher that has stopped, because it may be waiting for them.
+        """
+        return self._scheduled and self._backlog_bytes > self._backlog_bytes_max
 
     def tick(self) -> None:
         """Checks the free space of each replica's state, and continues writing memtables."""
