@@ -4,11 +4,13 @@ from itertools import product
 
 import pytest
 
-from raftcache.catalog.jobs import DecommissionSpec
+from raftcache.catalog.jobs import DecommissionSpec, ReplicaChangeSpec
 from raftcache.errors import StorageFull
+from raftcache.ids import NodeId
 from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.statemachine.operations import Delete
-from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer, join
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, join, voters
+from tests.framework.nodes.job_cluster import SPARE, cluster, submit
 
 
 def unmet(node: InProcessNode) -> list[str]:
@@ -49,6 +51,17 @@ def test_a_full_node_among_others_serves_every_request() -> None:
     nodes.lead()
     assert nodes.put(full, b"k").result.succeeded
     assert nodes.ask(full, Delete(b"k")).result.succeeded
+
+
+@pytest.mark.slow
+def test_a_node_stays_ready_when_its_lagging_learner_is_promoted() -> None:
+    """Under load, a learner may be in sync without ever having applied the leader's latest commit."""
+    nodes = cluster()
+    spare = nodes[SPARE]
+    submit(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
+    nodes.until(lambda: bool(spare.engine.replicas) and SPARE in voters(spare), "the promotion")
+    spare.replica().staleness.caught_up_ns = None
+    assert [] == unmet(spare)
 
 
 def serves(node: InProcessNode) -> bool:

@@ -134,12 +134,13 @@ class ReplicaLifecycle:
 
     def without_state(self) -> list[tuple[ShardId, str]]:
         """Returns the shards whose replica on this node is verifying its state or has lost it, each with a phrase that
-        says which. Replicas that are leaving their group do not count, nor do shards without slots.
+        says which. Replicas that are joining or leaving their group do not count, nor do shards without slots.
         """
         return [
             (replica.shard, "verifying its state" if replica.is_verifying else "waiting for a snapshot")
             for replica in self._registry.replicas.values()
             if (replica.is_verifying or replica.has_lost_state)
+            and not self._is_joining(replica)
             and self._registry.is_needed(replica.shard)
             and replica.replica_id not in self._replica_gc.unconfirmed
         ]
@@ -166,12 +167,15 @@ class ReplicaLifecycle:
     def catching_up(self) -> list[ShardId]:
         """Returns the shards whose voter on this node is catching up with a leader: it needs a snapshot, or has never
         caught up since it was opened. A voter that merely lags is left out, so that an overload does not take nodes out
-        of service.
+        of service. So is a promoted learner, which its leader has found in sync.
         """
         return [
             replica.shard
             for replica in self._registry.replicas.values()
-            if (replica.staleness.caught_up_ns is None or replica.raft.behind_compaction)
+            if (
+                (replica.was_opened_as_voter and replica.staleness.caught_up_ns is None)
+                or replica.raft.behind_compaction
+            )
             and replica.raft.leader not in (NO_REPLICA, replica.replica_id)
             and replica.replica_id in replica.raft.configuration.voters
             and self._registry.is_needed(replica.shard)

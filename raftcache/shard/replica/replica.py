@@ -95,6 +95,7 @@ class Replica:
         self.election = ElectionHistory()
         self.transfer = TransferAttempts()
 
+        self.was_opened_as_voter = raft.id in raft.configuration.voters
         self.staleness = Staleness(raft, settings.raft.election_timeout_ns)
         self.clock = ShardClock(0 if machine is None else machine.clock_ms, env.clock.monotonic_ns())
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None

@@ -46,6 +46,8 @@ class Staleness:
         """`(index, term, time_ns)`: once the replica has applied `index` and an entry of `term`, it counts as caught up
         as of `time_ns`. The time is 0 until the replica has heard from a leader.
         """
+        self._older_target = self._target
+        """A former `_target`, which is kept until it is reached. Under load, a slow replica never reaches the latest."""
         self._running_ns = 0
         """When the process was last seen running."""
         self.unsure_after_pause = False
@@ -66,10 +68,15 @@ class Staleness:
             self._target = (commit, term, now_ns)
 
     def on_applied(self, index: Index, term: Term) -> None:
-        """Advances `caught_up_ns` if the applied `index` and `term` reach those that a leader last reported."""
+        """Advances `caught_up_ns` if the applied `index` and `term` reach those that a leader has reported."""
         commit, least_term, at_ns = self._target
-        if at_ns and index >= commit and term >= least_term:
-            self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
+        if index < commit or term < least_term:
+            commit, least_term, at_ns = self._older_target
+        if index >= commit and term >= least_term:
+            self._older_target = self._target
+            # A replica that is far behind must not make its node ready.
+            if at_ns and (self.caught_up_ns is not None or self._target[2] - at_ns <= self._pause_ns):
+                self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
         """Updates `caught_up_ns`. If the process was paused, it requests one read index at a time, to learn whether the
