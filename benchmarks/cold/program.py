@@ -14,6 +14,7 @@ from pathlib import Path
 from benchmarks.cold.phases import Phase, observed
 from benchmarks.cold.servers import LimitedCluster
 from benchmarks.measure import machine
+from benchmarks.report.tables import markdown_table
 from benchmarks.run import EXIT_PROBLEMS, EXIT_SKIPPED, TOP, say, scratch_directory
 from tests.framework.resources import NotTested
 
@@ -52,9 +53,7 @@ class Record:
 
 def _table(rows: list[dict[str, object]]) -> str:
     """Returns a Markdown table whose columns are the keys of the rows."""
-    lines = [[*rows[0]], ["---"] * len(rows[0]), *([*map(str, row.values())] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+    return markdown_table([*rows[0]], [[*map(str, row.values())] for row in rows])
 
 
 def parser_of(description: str, *, memory_mib: int, megabytes: int, seconds: int) -> argparse.ArgumentParser:

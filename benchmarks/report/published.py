@@ -47,6 +47,7 @@ from benchmarks.overview.workloads import (
     WORKLOADS,
 )
 from benchmarks.report.drawing import Chart, Line, write_svg
+from benchmarks.report.tables import markdown_table
 
 TOP = Path(__file__).resolve().parents[2]
 LATEST = TOP / "benchmarks/results/latest.json"
@@ -77,13 +78,9 @@ def number(value: float) -> str:
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Returns a Markdown table whose columns are aligned in a terminal too, or `NOTHING` if there are no rows."""
-    lines = [head, *rows]
-    if len(lines) == 1:
-        return NOTHING
-    widths = [max(3, *map(len, column)) for column in zip(*lines, strict=True)]
-    lines.insert(1, ["-" * width for width in widths])
-    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
+    """Returns a Markdown table, or `NOTHING` if there are no rows."""
+    body = list(rows)
+    return markdown_table(head, body) if body else NOTHING
 
 
 def _valid(found: Results, *names: str) -> list[tuple[str, WorkloadResult]]:

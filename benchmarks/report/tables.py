@@ -122,3 +122,10 @@ def problems_of(measurements: Iterable[Measurement]) -> list[str]:
         for m in measurements
         for problem in m.problems
     ]
+
+
+def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Returns a Markdown table whose columns are aligned in a terminal too."""
+    widths = [max(3, *map(len, column)) for column in zip(head, *rows, strict=True)]
+    lines = [head, ["-" * width for width in widths], *rows]
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
