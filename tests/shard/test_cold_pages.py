@@ -166,7 +166,7 @@ def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
 
 
 def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
-    """The disk fills while the flush is behind. `run` fails if the node does not come to rest."""
+    """The disk fills while the flush is behind."""
     nodes = InProcessCluster(1, memtable_bytes=100_000)
     leader = fill(nodes)
     make_cold(nodes)
@@ -176,7 +176,7 @@ def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
         assert leader.engine.flusher.is_behind
         leader.disk_free = 0
-    nodes.run()
+    assert not all(leader.scheduler.step() for _ in range(1_000)), "the node does not come to rest"
     assert not leader.replica().unapplied
     assert writes[0].result.succeeded
 

@@ -181,10 +181,10 @@ class ScanResult:
 
 @dataclass(slots=True)
 class ListKeysResult:
-    """One page of keys in the order of their scan cursors, without values."""
+    """One page of keys in the order of their scan cursors."""
 
     revision: Revision
-    entries: list[KeyEntry]
+    keys: list[bytes]
     next_cursor: int
     """The cursor of the next page, or `ListKeys.hi` after the last page. While the shard is still building its
     `SlotIndex`, the cursor stays at `ListKeys.lo`, so that the caller asks again.
@@ -396,7 +396,9 @@ def value_bytes(result: Result) -> int:
             return 0 if result.current is None else entry_bytes(result.current)
         case DeleteKeysResult():
             return len(result.existed)
-        case ScanResult() | ListKeysResult():
+        case ListKeysResult():
+            return sum(map(len, result.keys))
+        case ScanResult():
             return sum(entry_bytes(entry) for entry in result.entries)
         case LeaseResult():
             return sum(map(len, result.keys)) + len(result.terms)
@@ -425,7 +427,9 @@ def value_bytes(result: Result) -> int:
 
 def result_bytes(result: Result) -> int:
     """Returns the approximate memory that `result` takes, in bytes."""
-    if isinstance(result, (ScanResult, ListKeysResult)):
+    if isinstance(result, ListKeysResult):
+        return RESULT_OVERHEAD_BYTES * (1 + len(result.keys)) + value_bytes(result)
+    if isinstance(result, ScanResult):
         return RESULT_OVERHEAD_BYTES + sum(
             RESULT_OVERHEAD_BYTES + len(entry.key) + len(entry.value) for entry in result.entries
         )

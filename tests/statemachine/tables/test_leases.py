@@ -29,6 +29,7 @@ from raftcache.statemachine.operations import (
     GetLease,
     GrantLease,
     KeepAlive,
+    ListKeys,
     Lock,
     ObserveLock,
     Operation,
@@ -204,6 +205,16 @@ def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:
         for now_ms in (9, 10):
             shard.machine.read(read, slot_of(b"t"), now_ms)
             assert (now_ms == 10) == shard.machine.read_hid_expired_key
+
+
+@pytest.mark.parametrize(("now_ms", "alive"), [(4, [b"{t}leased", b"{t}timed"]), (5, [b"{t}leased"]), (10, [])])
+def test_a_listing_leaves_out_keys_that_expired_by_ttl_or_lease(now_ms: int, alive: list[bytes]) -> None:
+    """Their records are still stored."""
+    shard = LeasingShard()
+    shard.ask(Put(b"{t}leased", b"", lease=shard.ask(Lock(b"t", 10)).claim))
+    shard.ask(Put(b"{t}timed", b"", ttl_ms=5))
+    assert alive == sorted(shard.machine.read(ListKeys(0, 1 << 60, 10, Get(b"").namespace), slot_of(b"t"), now_ms).keys)
+    assert (now_ms >= 5) == shard.machine.read_hid_expired_key
 
 
 def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:

@@ -21,7 +21,7 @@ from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_r
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, refusal
 from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
@@ -52,14 +52,14 @@ class ScanOptions:
     cursor: int
     pattern: GlobPattern
     count: int
-    type_name: str | None
+    type_name: bytes | None
     """The value of the option TYPE in lower case, or None if keys of all types are wanted."""
     slots: int = -1
     """The slots of a sharded database that the scan covers, as a bit mask. By default those are all."""
 
     def wants(self, value_type: ValueType) -> bool:
         """Returns whether keys that hold `value_type` belong in the reply."""
-        return self.type_name is None or self.type_name == value_type.name.lower()
+        return self.type_name is None or self.type_name == value_type.name.lower().encode()
 
 
 def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
@@ -69,7 +69,7 @@ def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
         if options.accept(b"MATCH"):
             glob = options.take()
         elif options.accept(b"TYPE"):
-            type_name = text(options.take()).lower()
+            type_name = options.take().lower()
         elif not options.accept(b"COUNT") or (count := options.integer()) < 1:
             raise CommandError(SYNTAX_ERROR)
     return ScanOptions(cursor, GlobPattern(glob), count, type_name)
@@ -131,7 +131,7 @@ class _Listing:
             if page.next_cursor == reached:
                 # The leader is building its index of cursors, a part with each call.
                 return lo
-            keys += [entry.key for entry in page.entries]
+            keys += page.keys
             reached = page.next_cursor
             yield
             if self.readable.everything:

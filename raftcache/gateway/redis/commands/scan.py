@@ -166,11 +166,6 @@ def _scan_from_cursor(client: RedisClient, options: ScanOptions) -> FanoutRounds
     return reply
 
 
-def _selected(entries: list[KeyEntry], options: ScanOptions) -> list[bytes]:
-    """Returns the keys of those `entries` that match the pattern and the type of a SCAN."""
-    return [each.key for each in entries if options.wants(each.value_type) and options.pattern.matches(each.key)]
-
-
 def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
     """Reads about COUNT keys from the cursor on, one page per round, and returns the reply of SCAN."""
     pattern, count = options.pattern, options.count
@@ -180,10 +175,12 @@ def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
             if not ranges or count <= 0:
                 break
             lo, hi, shard = ranges.pop()
-            replies = yield [(shard, ListKeys(lo, hi, min(count, keys_per_page(pattern)), namespace))]
+            limit = min(count, keys_per_page(pattern))
+            replies = yield [(shard, ListKeys(lo, hi, limit, namespace, options.type_name))]
             page = result_as(ListKeysResult, replies[0])
-            found.add(_selected(page.entries, options))
-            count -= len(page.entries)
+            found.add([key for key in page.keys if pattern.matches(key)])
+            # Keys of other types count too, and a page that ends midway has passed `limit` keys.
+            count -= limit if options.type_name is not None and lo < page.next_cursor < hi else len(page.keys)
             if page.next_cursor < hi:
                 ranges.append((page.next_cursor, hi, shard))
     finally:
@@ -208,7 +205,10 @@ def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRo
 
         parts = _readable_parts(client, key_prefix(pattern))
         if (yield from _read_in_key_order(client, parts, keys_per_page(pattern), add)):
-            return [b"0", _selected(entries, options)]
+            return [
+                b"0",
+                [each.key for each in entries if options.wants(each.value_type) and pattern.matches(each.key)],
+            ]
     return (yield from _scan_window_rounds(client, options))
 
 
@@ -228,14 +228,16 @@ def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRoun
     reached, page_keys, waits = lo, count + 1, 0
     try:
         while lo < hi:
-            replies = yield [(shard, ListKeys(lo, hi, min(page_keys, keys_per_page(pattern)), namespace))]
-            page, entries = result_as(ListKeysResult, replies[0]), []
-            for entry in [each for each in page.entries if readable.contains(each.key)]:
+            replies = yield [
+                (shard, ListKeys(lo, hi, min(page_keys, keys_per_page(pattern)), namespace, options.type_name))
+            ]
+            page, keys = result_as(ListKeysResult, replies[0]), []
+            for key in [each for each in page.keys if readable.contains(each)]:
                 # Keys with the same cursor belong in one reply.
-                if count > 0 or cursor_of(stored_key(entry.key)) < reached:
-                    count, reached = count - 1, cursor_of(stored_key(entry.key)) + 1
-                    entries.append(entry)
-            found.add(_selected(entries, options))
+                if count > 0 or cursor_of(stored_key(key)) < reached:
+                    count, reached = count - 1, cursor_of(stored_key(key)) + 1
+                    keys.append(key)
+            found.add([key for key in keys if pattern.matches(key)])
             # A replica makes no progress while it builds its index.
             waits += page.next_cursor == lo
             if count <= 0 or waits == SCAN_PAGES_MAX:
@@ -337,7 +339,7 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
         while lo < hi and (keys_max is None or count < keys_max):
             replies = yield [(shard, ListKeys(lo, hi, page_keys, namespace))]
             page = result_as(ListKeysResult, replies[0])
-            keys = [entry.key for entry in page.entries if readable.contains(entry.key)]
+            keys = [key for key in page.keys if readable.contains(key)]
             lo, count = page.next_cursor, count + len(keys)
             if keys_max:
                 found.add(keys)

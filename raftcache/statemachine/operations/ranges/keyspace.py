@@ -11,8 +11,9 @@ from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import check_namespace
-from raftcache.statemachine.model.long_keys import stored_range
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
 from raftcache.statemachine.model.results import (
     KeyCountResult,
     ListKeysResult,
@@ -21,7 +22,7 @@ from raftcache.statemachine.model.results import (
 )
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
@@ -85,6 +86,8 @@ class ListKeys(KeyspaceRead):
     hi: int
     limit: int
     namespace: U32
+    type_name: bytes | None = None
+    """If set, keys of other types are left out, although they count toward `limit`."""
 
     def read(self, table: KeyTable) -> ListKeysResult:
         """Returns one page of keys. While the `SlotIndex` is incomplete, each call extends it and returns an empty
@@ -101,32 +104,52 @@ class ListKeys(KeyspaceRead):
 
     def _fill(self, page: ListKeysResult, order: SlotIndex, table: KeyTable) -> int:
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached. Returns the next cursor."""
-        visited = size = key_bytes = last = 0
+        visited = alive = size = key_bytes = last = 0
+        expired = self._expired_keys(table) if self.type_name is None else None
         for cursor, key in order.keys.since(self.lo):
             if cursor >= self.hi:
                 break
             if cursor != last and (
-                len(page.entries) >= self.limit
+                alive >= self.limit
                 or visited >= PAGE_KEYS_MAX
                 or size >= PAGE_BYTES_MAX
                 or key_bytes >= PAGE_KEY_BYTES_MAX
             ):
                 return cursor
+            visited, last = visited + 1, cursor
+            if not _needs_record(key, expired):
+                table.work_bytes += RECORD_WORK_BYTES
+                alive, key_bytes = alive + 1, key_bytes + len(key)
+                page.keys.append(key)
+                continue
             try:
                 entry = table.get_by_stored_key(key, self.namespace)
             except NotCached:
                 most = min(PAGE_KEYS_MAX - visited, table.namespaces.keys_within(self.namespace, PAGE_BYTES_MAX))
-                wanted = max(self.limit, visited) - len(page.entries)
-                for _, later in islice(order.keys.since(cursor), max(0, min(most, wanted))):
-                    table.records.request(data_prefix(self.namespace) + later)
+                for _, later in islice(order.keys.since(cursor), max(0, min(most, max(self.limit, visited) - alive))):
+                    if _needs_record(later, expired):
+                        table.records.request(data_prefix(self.namespace) + later)
                 raise
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
-            visited, size, last = visited + 1, size + len(entry.value), cursor
-            key_bytes += len(entry.key)
+            size, key_bytes = size + len(entry.value), key_bytes + len(entry.key)
             if table.if_alive(entry) is not None:
-                entry.value = b""
-                page.entries.append(entry)
+                alive += 1
+                if self.type_name is None or self.type_name == entry.value_type.name.lower().encode():
+                    page.keys.append(entry.key)
         return self.hi
+
+    def _expired_keys(self, table: KeyTable) -> set[bytes] | None:
+        """Returns the stored keys that have expired, or None if they are many or a lease has expired."""
+        now_ms, expiries = table.clock_ms + table.ahead_ms, table.expiries
+        if expiries.count(LEASES) and expiries.of(LEASES).first(now_ms, 1):
+            return None
+        keys = expiries.of(self.namespace).first(now_ms, PAGE_KEYS_MAX) if expiries.count(self.namespace) else []
+        return set(keys) if len(keys) < PAGE_KEYS_MAX else None
+
+
+def _needs_record(key: bytes, expired: set[bytes] | None) -> bool:
+    """Returns whether a stored key cannot be listed without its record, which may cost a disk read."""
+    return expired is None or key in expired or len(key) > PLAIN_KEY_BYTES_MAX
 
 
 @dataclass(slots=True)

@@ -54,7 +54,9 @@ def test_commands_reply_as_with_cached_pages() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["MGET " + " ".join(NAMES), "SCAN 0 COUNT 150", "LRANGE long 0 -1"], ids=lambda text: text[:4]
+    "command",
+    ["MGET " + " ".join(NAMES), "SCAN 0 COUNT 150 TYPE string", "LRANGE long 0 -1"],
+    ids=lambda text: text[:4],
 )
 def test_a_long_command_requests_many_pages_at_once(command: str) -> None:
     """It waits for the disk far less often than once for each page."""
@@ -64,6 +66,15 @@ def test_a_long_command_requests_many_pages_at_once(command: str) -> None:
     with cold_pages(servers.nodes):
         wire.call(command)
     assert 2 * cache.waits < cache.prefetcher.reads
+
+
+def test_a_scan_reads_no_record_of_a_key_that_is_certainly_alive() -> None:
+    """Once its index is built, it does not need the disk."""
+    wire = filled()
+    wire.pipeline("EXPIRE k1 1000", "SCAN 0")
+    make_cold(wire.servers.nodes)
+    with wire.servers.nodes[1].page_cache.hanging():
+        assert len(NAMES) + 3 == len(wire.call("SCAN 0 COUNT 999")[1])
 
 
 def test_other_calls_pass_one_that_waits_for_the_disk() -> None:
