@@ -12,6 +12,7 @@ expired once an entry with its expiry time is applied.
 - `read_gossip`: tells the other replicas which keys were read, so that reads count as use without a log entry.
 - `namespace_gc`: proposes the removal of the keys of dropped namespaces.
 - `page_gc`: proposes the deletion of the pages that no collection uses any more.
+- `record_gc`: the loop that these two share.
 - `namespace_usage`: reports each namespace's size and hit counts, for quota allocation and statistics.
 
 The eviction order lives in memory on every replica, and is not part of the replicated state. Redis samples keys

@@ -36,7 +36,7 @@ def save(location: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     wire.pipeline(*([b"HSET", name, *PAIRS] for name in names), "HSET small a 1", "EXPIRE kept 9000")
     wire.pipeline("EXPIRE brief 5", "EXPIRE short 100", "SELECT 1", [b"HSET", b"flushed", *PAIRS])
     with monkeypatch.context() as patch:
-        patch.setattr(old.nodes[1].engine.page_gc, "_delete_some", lambda _: None)
+        patch.setattr(old.nodes[1].engine.page_gc, "_remove_some", lambda _: None)
         patch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
         wire.pipeline("FLUSHDB", "SELECT 0", "DEL deleted")
     states = machines(old, 2)
