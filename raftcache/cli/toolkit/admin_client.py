@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -79,7 +79,7 @@ class AdminClient:
     the one that reaches the most nodes.
 
     All calls share one deadline, `target.timeout` seconds after construction, except `query`, `read` and
-    `call_with_retries`, which start a new one.
+    those with retries, which start a new one.
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
@@ -144,10 +144,11 @@ class AdminClient:
         Raises: `RaftCacheError`; `CliError` if no node responds.
         """
         request = admin_pb2.GetClusterRequest()
-        untried = list(self._endpoints)
+        endpoints = list(self._endpoints)
         widest = self._read(request)
         self._cluster = str(widest.cluster)
-        for endpoint in untried[untried.index(self._endpoints[0]) + 1 :]:
+        # `_read` has moved the endpoint that responded to the front. Those that were before it have failed.
+        for endpoint in endpoints[endpoints.index(self._endpoints[0]) + 1 :]:
             if widest.failure_tolerance >= 0:
                 break
             can_fail_over = endpoint != self._endpoints[-1]
@@ -226,12 +227,14 @@ class AdminClient:
 
     def call_with_retries(self, request: AdminRequest[Response]) -> Response:
         """Sends a request with a fresh deadline, and retries until a node responds or the deadline passes."""
+        return self.with_retries(lambda: self._read(request))
+
+    def with_retries(self, ask: Callable[[], Value]) -> Value:
+        """Is `call_with_retries` for a method of this client, such as `cluster`."""
         self.restart_deadline()
         while True:
             try:
-                if isinstance(request, admin_pb2.GetClusterRequest):
-                    return cast(Response, self.cluster())
-                return self._read(request)
+                return ask()
             except CliError:
                 if self.seconds_left <= 2 * RETRY_PAUSE_SECONDS:
                     raise

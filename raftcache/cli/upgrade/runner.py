@@ -170,8 +170,7 @@ class RollingRunner:
     def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
         """Sleeps for one poll interval, fetches the cluster's status, and returns the next step."""
         time.sleep(POLL_SECONDS)
-        request = admin_pb2.GetClusterRequest()
-        return self._plan.next_step(self._admin.call_with_retries(request))
+        return self._plan.next_step(self._admin.with_retries(self._admin.cluster))
 
     def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
         """Polls for the next step, and returns it after recording it in the job."""
