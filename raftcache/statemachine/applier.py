@@ -46,13 +46,13 @@ from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
 
 PUTS_AT_ONCE: Final = 64
-"""Consecutive puts are applied in groups of this size, with one quota check and one prefetch per group."""
+"""Consecutive puts are applied in groups of this size, with one quota check and one `warm_cpu_cache` per group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
 """A command that ends leases, and so removes their keys, does at least this much work before it may pause. The unit is
 that of `KeyTable.work_bytes`.
 """
 PROBE_WORK_BYTES: Final = 16 << 10
-"""What it adds to `KeyTable.work_bytes` to find out whether the pages of one record are cached."""
+"""The cost, in `KeyTable.work_bytes`, of finding out whether the pages of one record are cached."""
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
 )

@@ -54,8 +54,8 @@ class WriteBack:
         self._flushing: tuple[FlushedPosition, AppliedState] | None = None
         """The flush in progress: the position that it will reach, and the state record that it writes last."""
         self._is_first_step = False
-        self._cached_until = 0
-        """The pages for the frozen records are known to be cached until only this many are left."""
+        self._unrequested_records = 0
+        """The number of frozen records, at the end, whose pages have yet to be requested."""
 
     @property
     def unstored_bytes(self) -> int:
@@ -108,11 +108,11 @@ class WriteBack:
             return records_max
         if self._is_first_step and not records.request_range(TABLE_HASHES, None, TRAILING_RECORDS, 0):
             return 0
-        if len(records.frozen) <= self._cached_until:
+        if len(records.frozen) <= self._unrequested_records:
             if not records.request_frozen(REQUESTED_RECORDS):
                 return 0
-            self._cached_until = len(records.frozen) - REQUESTED_RECORDS
-        return min(records_max, len(records.frozen) - self._cached_until)
+            self._unrequested_records = len(records.frozen) - REQUESTED_RECORDS
+        return min(records_max, len(records.frozen) - self._unrequested_records)
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
         """Writes records of the frozen memtable to the store for about 0.5 ms. Returns the memtable bytes freed. The
@@ -145,4 +145,4 @@ class WriteBack:
         self._keys.fingerprints.forget_removals()
         self.flushed = None
         self._records.freeze()
-        self._is_first_step, self._cached_until = True, len(self._records.frozen)
+        self._is_first_step, self._unrequested_records = True, len(self._records.frozen)

@@ -257,10 +257,8 @@ def _add_received(task: WarmupTask) -> None:
     policy, size = task.policy, 0
     most = len(task.received)
     if not policy.is_loaded:
-        most, prefix = (
-            min(most, task.table.namespaces.keys_within(task.namespace, STEP_BYTES)),
-            data_prefix(task.namespace),
-        )
+        most = min(most, task.table.namespaces.keys_within(task.namespace, STEP_BYTES))
+        prefix = data_prefix(task.namespace)
         task.table.records.require([prefix + key for key, _ in islice(task.received, most)])
     for _ in range(most):
         if size >= STEP_BYTES:

@@ -71,7 +71,7 @@ class Replica:
         state: StateStore,
         machine: StateMachine | None,
     ) -> None:
-        """`wake` must have the engine step a replica."""
+        """`wake` queues a replica for the engine's next turn."""
         settings, tracer = env.settings, env.tracer
         self.shard = log.shard
         self.replica_id = log.replica
@@ -250,8 +250,8 @@ class Replica:
             or self.unapplied
         ):
             return False
-        loaded = self.space.free_bytes > 0
-        return loaded and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
+        has_space = self.space.free_bytes > 0
+        return has_space and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 

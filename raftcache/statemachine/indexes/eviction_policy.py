@@ -115,7 +115,7 @@ class EvictionPolicy:
         self._backfill(key, FROM_PEER)
 
     def _backfill(self, key: bytes, queue: int) -> None:
-        """Puts a key that is older than this policy into `queue`, unless the policy knows more than its age."""
+        """Puts a key that is older than this policy into `queue`, unless it is already ranked by its use."""
         queues = self.queues
         handle = queues.handle_of(key)
         if handle == NO_HANDLE:

@@ -46,7 +46,7 @@ class Records(Protocol):
 
     def request(self, key: bytes, access: RecordAccess) -> bool:
         """Returns whether the pages for an access to `key` are cached. If not, it starts to load some of them, and the
-        caller should ask again when the node's `Prefetcher` has done so. The answer is a hint, and never stays False.
+        caller should ask again when the node's `Prefetcher` has done so. It is a hint, and turns True in the end.
         """
         ...
 

@@ -111,7 +111,7 @@ _unpack_old_head: Final = Struct(">2x8s8xQ").unpack_from
 
 
 def record_keys_of(keys: list[bytes], namespace: int) -> list[bytes]:
-    """Returns the keys of the records in which the whole `keys` are stored."""
+    """Returns the record key of each of `keys`, which are as clients name them."""
     prefix = data_prefix(namespace)
     return [prefix + stored_key(key) for key in keys]
 

@@ -35,9 +35,7 @@ class BackupPart:
 
 @dataclass(slots=True, frozen=True)
 class BackupSource:
-    """Identifies the temporary backup copy from which a shard is saved. An interrupted save can resume only from the
-    same copy.
-    """
+    """Identifies the backup copy from which a shard is saved. An interrupted save can resume only from the same one."""
 
     node: int
     copy: int

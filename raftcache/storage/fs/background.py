@@ -62,7 +62,7 @@ class BackgroundTask:
     def call_on_loop(self, step: Callable[[], None]) -> None:
         """Has the event loop run `step`, before later steps and the continuation. It blocks while the loop is behind.
 
-        It is for computing in this process. A thread would make the loop wait for the GIL after each system call.
+        Use it for CPU-bound steps. In a thread they would make the loop wait for the GIL after each system call.
 
         Raises: `TaskCancelled`.
         """

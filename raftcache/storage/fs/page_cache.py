@@ -1,4 +1,4 @@
-"""Asks the operating system which parts of a file are in the page cache, and has others loaded.
+"""Asks the operating system which parts of a file are in the page cache, and loads the others.
 
 It asks by `mincore`, on a mapping that is never read. A read with `RWF_NOWAIT` would need no mapping, but several file
 systems refuse it, and it starts to read a missing page, so that the reads in flight could not be limited.

@@ -20,11 +20,11 @@ from raftcache.statemachine.model.layout import HASH_BYTES, RECORD_KEY_BYTES_MAX
 CHUNK_PREFIX: Final = b"\xff"
 """The first byte of the keys of chunks. All keys of records sort before it."""
 STUB_BYTES: Final = 8
-"""The size of a stub. A value of this size that has no chunks stands for itself."""
+"""The size of a stub. A value of this size that has no chunks is an ordinary record."""
 CHUNKED_KEY_BYTES_MAX: Final[int] = RECORD_KEY_BYTES_MAX - 15
 """The longest key that fits into the key of a chunk. The state machine's keys are shorter."""
 SPARE_RUNS: Final = 2
-"""The runs that are not relied on, because LMDB may choose other runs than predicted."""
+"""How many more fitting runs than needed must be free, because LMDB may choose other runs than predicted."""
 
 
 def chunk_range(key: bytes) -> tuple[bytes, bytes]:

@@ -34,9 +34,9 @@ class CompactCopy:
         self._piece = [meta_page_of(compact, 0), meta_page_of(compact, 1)]
         self._page_count = len(self._piece)
         self._waiting: list[deque[tuple[bytearray, list[int]]]] = [deque() for _ in range(meta.records.depth + 1)]
-        """The unwritten pages of each level, each with its nodes that lack a new page number, last first."""
+        """The unwritten pages of each level, each with the offsets of the nodes still to renumber, in reverse order."""
         self._chunk_numbers = array("Q", [0]) * meta.page_count
-        """The new number of each chunk's overflow page, by its old one. Such a page is written before its turn."""
+        """The new number of each chunk's overflow page, by its old one. It may be written before its leaf is read."""
 
     def add(self, level: int, page: bytes, offsets: list[int]) -> None:
         """Takes the next page of `level`. Raises: `Corruption` if there are more than the meta page states."""
@@ -83,7 +83,7 @@ class CompactCopy:
         return number
 
     def _new_chunk_number(self, leaf: bytearray, at: int) -> int:
-        """Returns the new number of the chunk that the node `at` points to, or 0 if no such chunk was written."""
+        """Returns the new page number of the value at the offset `at` of `leaf`, or 0 unless it is a written chunk."""
         start: int = at + NODE_BYTES + NODE.unpack_from(leaf, at)[2]
         old = int.from_bytes(leaf[start : start + 8], sys.byteorder)
         return self._chunk_numbers[old] if old < len(self._chunk_numbers) else 0

@@ -121,7 +121,7 @@ class MetaPage:
 
     @property
     def is_small(self) -> bool:
-        """Whether this commit is verified sooner than a process starts. Free pages are not read, but each is counted."""
+        """Whether this commit is verified sooner than a process starts. Tallying a page costs as much as 64 bytes."""
         return self.used_bytes + self.page_count * 64 <= SMALL_BYTES_MAX
 
     def compacted(self) -> "MetaPage":
@@ -345,8 +345,8 @@ class CommitReader:
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yields the records of `tree` with keys in `[lo, hi)` in lists, ascending.
 
-        Each page is counted in `tally`, if there is one. So that the overflow pages of chunks are read once, only the
-        scan that `joins` them reads and counts them, and it counts nothing else.
+        Each page is counted in `tally`, if there is one. An ordinary scan skips the overflow pages of chunks. A scan
+        that `joins` a record reads those, and counts only them.
         """
         requested, batch = _RecordBatch(), _RecordBatch()
         for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, None if joins else tally)):

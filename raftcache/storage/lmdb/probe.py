@@ -50,7 +50,9 @@ class PageProbe:
         """What the probe of a range has yet to cover, and how many records it assumes in a leaf that is not cached."""
 
     def request(self, key: bytes, access: RecordAccess, *, has_chunks: bool) -> bool:
-        """Implements `Records.request`. With `has_chunks`, each write looks for chunks. Raises: `Corruption`, `OSError`."""
+        """Implements `Records.request`. If the file `has_chunks`, a write also needs the pages with the old chunks of
+        `key`, which it deletes. Raises: `Corruption`, `OSError`.
+        """
         self._begin()
         try:
             self._visit_key(key, access)
@@ -64,7 +66,7 @@ class PageProbe:
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
         """Implements `Records.request_range`. Raises: `Corruption`, `OSError`.
 
-        Its misses do not make lookups be probed, or the scrub would slow down a node whose clients use only cached keys.
+        Its misses do not turn probing on, or the scrub would slow down a node whose clients use only cached keys.
         """
         self._begin()
         tree = self._meta.records
@@ -172,7 +174,7 @@ class PageProbe:
         return page
 
     def _request_pages(self, first: int, count: int) -> bool:
-        """Returns whether `count` pages from `first` on should be read now, and requests them otherwise."""
+        """Returns True if `count` pages from `first` on are cached, or left to a page fault. Otherwise it requests them."""
         if first + count > self._meta.page_count:
             raise IndexError(first)
         offset, size = first * self._meta.page_bytes, count * self._meta.page_bytes

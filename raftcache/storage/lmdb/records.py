@@ -72,8 +72,8 @@ MAP_BYTES_FLOOR = 256 << 20
 COMMIT_PAGES = 8
 """About how many pages a commit writes besides its leaves: the branch pages above them, and the free list."""
 FREED_PAGES_MAX = 192
-"""LMDB stores the numbers of the pages that a commit frees as one value, which needs a run (`chunks.py`) beyond 509 of
-them. This limit leaves room for one more value of 1 MiB, and for the leaves.
+"""Deletes are committed once they have freed this many pages. Beyond 509, the list of a commit's freed pages needs a run
+itself (`chunks.py`). The difference leaves room for one more value of 1 MiB, and for the leaves.
 """
 
 LOCK_FILE = "lock.mdb"
@@ -252,7 +252,7 @@ class LmdbRecords:
         self._probe = None
 
     def _is_being_read(self) -> bool:
-        """Returns whether a commit is retained for anything but the checkpoint, for example to copy it."""
+        """Returns whether a commit is retained for anything but the checkpoint, for example to stream it."""
         return sum([retained.holders for retained in self._retained_commits]) > 1
 
     def _last_commit(self) -> int:

@@ -71,7 +71,7 @@ class RetainedCommit(Protocol):
         ...
 
     def export(self, backup_offset: int | None) -> CommitExport:
-        """Returns an export of that file, or else of the commit's backup stream from `backup_offset` on."""
+        """Exports the commit as a backup stream from `backup_offset` on or, if that is None, as a database file."""
         ...
 
 
