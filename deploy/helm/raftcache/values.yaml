@@ -54,7 +54,8 @@ users:
 #     privileges: [scripts]
 roles: {}
 # The namespaces of keys. Redis database N is redis-N. `kind` (pinned or sharded) applies only to a new namespace.
-# A namespace or limit that is removed from here stays; `none` lifts a limit.
+# A namespace or limit that is removed from here stays; `none` lifts a limit. `evict` needs no limit: it also applies
+# when the volumes or the memory run short. Turning it on for stored keys needs confirmLoss.
 #   redis-0: {maxBytes: 4GiB, maxKeys: none, evict: s3fifo, defaultTtl: 1h, kind: pinned}
 namespaces: {}
 # Settings of the whole cluster, as for `raftcache cluster set`. A setting that is removed from here keeps its value.
