@@ -1,7 +1,8 @@
 """The reads at one replica that wait for the disk.
 
 A parked read keeps its read index: any later state is fresh enough too. Other reads pass it, except for `pipelined`
-ones on its slot, which could otherwise see an older state than a read that their client sent before them.
+ones on its slot, which could otherwise see an older state than a read that their client sent before them. For the
+same reason, a pipelined read that goes to the leader takes the earlier reads of its slot along.
 """
 
 from collections import OrderedDict

@@ -28,7 +28,7 @@ from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
 from raftcache.shard.replica.parked_reads import ParkedReads
-from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.pending_requests import PendingRequests, reset_attempt
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request, response_full_error
@@ -387,6 +387,25 @@ class PendingReads:
         self._queue = []
         self.needs_reroute = False
         return released
+
+    def take_parked_before(self, leaving: list[Request]) -> list[Request]:
+        """Removes and returns the parked reads that the requests `leaving` for the leader must not overtake."""
+        parked = self._parked
+        if not parked.by_slot:
+            return []
+        # `retry_until_ns` gives the order of arrival.
+        limits = {each.slot: each.retry_until_ns for each in reversed(leaving) if each.pipelined}
+        taken: list[Request] = []
+        for slot, limit_ns in limits.items():
+            for read in list(parked.by_slot.get(slot, ())):
+                if read.retry_until_ns < limit_ns and not (read.local_only or read.consistency is Consistency.STALE):
+                    reset_attempt(read)
+                    taken.append(read)
+                    if (following := parked.remove(read)) is not None:
+                        self._retry(following)
+        if gone := set(taken):
+            self._readable = deque([read for read in self._readable if read not in gone])
+        return [read for read in taken if not read.replied]
 
     def drop_replied(self) -> None:
         """Forgets the waiting reads that have had their reply, such as a timeout."""

@@ -267,6 +267,7 @@ class Router:
             if replica is not None:
                 # It may have lost leadership in this turn, and the requests queued there came first.
                 self.reroute_queued(replica)
+                waiting = replica.reads.take_parked_before(waiting) + waiting
             waiting = self._refuse_local_only(shard, waiting)
         if self._parked.get(shard):
             self._park(shard, waiting, now_ns)
