@@ -56,6 +56,8 @@ class WriteBack:
         self._is_first_step = False
         self._unrequested_records = 0
         """The number of frozen records, at the end, whose pages have yet to be requested."""
+        self._missing: list[bytes] = []
+        """The keys whose requested pages have not arrived. No other is probed again, since all may not fit at once."""
 
     @property
     def unstored_bytes(self) -> int:
@@ -109,10 +111,10 @@ class WriteBack:
         if self._is_first_step and not records.request_range(TABLE_HASHES, None, TRAILING_RECORDS, 0):
             return 0
         if len(records.frozen) <= self._unrequested_records:
-            if not records.request_frozen(REQUESTED_RECORDS):
-                return 0
+            self._missing = records.next_frozen(REQUESTED_RECORDS)
             self._unrequested_records = len(records.frozen) - REQUESTED_RECORDS
-        return min(records_max, len(records.frozen) - self._unrequested_records)
+        self._missing = [key for key in self._missing if not records.request_frozen(key)]
+        return 0 if self._missing else min(records_max, len(records.frozen) - self._unrequested_records)
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
         """Writes records of the frozen memtable to the store for about 0.5 ms. Returns the memtable bytes freed. The

@@ -159,6 +159,14 @@ class Memtable:
         finally:
             self.nonblocking = before
 
+    def next_frozen(self, most: int) -> list[bytes]:
+        """Returns the keys of the next `most` records that `write_back` stores."""
+        return self._frozen_order.first(b"", None, most)
+
+    def request_frozen(self, key: bytes) -> bool:
+        """Requests the pages for writing a frozen record back, and returns whether they are cached."""
+        return self.stored.request(key, RecordAccess.DELETE if self.frozen.get(key) is None else RecordAccess.PUT)
+
     def _scan_cached(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> Iterator[tuple[bytes, bytes]]:
         """Scans the store, and probes each stretch of `most` records or `bytes_max` bytes before it reads it. Each
         stretch is twice as long as the last. Raises: `NotCached`.
@@ -321,13 +329,6 @@ class Memtable:
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
-
-    def request_frozen(self, most: int) -> bool:
-        """Requests the pages for writing the next `most` frozen records back, and returns whether all are cached."""
-        is_cached = True
-        for key in self._frozen_order.first(b"", None, most):
-            is_cached &= self.stored.request(key, RecordAccess.DELETE if self.frozen[key] is None else RecordAccess.PUT)
-        return is_cached
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
         """Moves the next frozen records to the store, and returns the bytes of memory that this freed. It stops after

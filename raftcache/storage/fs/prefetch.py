@@ -36,7 +36,9 @@ PROBES_PER_MISS: Final = 256
 PROBES_MAX: Final = 50_000
 """The most lookups that are probed after the last miss."""
 LOADS_PER_PAGE_MAX: Final = 2
-"""How often the same page is loaded within a second. If it is missing yet again, memory is too short to keep it."""
+"""How often the same page is loaded in one period. If it is missing yet again, memory is too short to keep it."""
+PERIOD_BYTES: Final = 32 << 20
+"""A period lasts a second, or until a busy disk has read this much. So it spans several attempts on a slow disk too."""
 AVERAGED_SECONDS: Final = 30
 """The time over which `recent_load` averages."""
 SLOW_READ_NS: Final[int] = 500 * NS_PER_MS
@@ -102,8 +104,8 @@ class Prefetcher:
         """The reads that the disk has, oldest first, each with the queue that it came from."""
         self._in_flight_bytes = 0
         self._recent: dict[tuple[str, int], int] = {}
-        """How often each `(path, offset)` was read since `_recent_since_ns`."""
-        self._recent_since_ns = 0
+        """How often each `(path, offset)` was read in this period."""
+        self._period_end_bytes = PERIOD_BYTES
         self._totals = deque([(clock.monotonic_ns(), 0, self._faults)], AVERAGED_SECONDS)
         """The time, `busy_ns` and the major faults at each of the last seconds."""
         self._waiting: deque[tuple[int, _Callback]] = deque()
@@ -168,8 +170,9 @@ class Prefetcher:
     def tick(self) -> None:
         """Wakes all parked work if the disk hangs. Work that still has time then requests its pages again."""
         now_ns = self._clock.monotonic_ns()
-        if now_ns - self._recent_since_ns >= NS_PER_SECOND:
-            self._recent, self._recent_since_ns = {}, now_ns
+        if now_ns - self._totals[-1][0] >= NS_PER_SECOND:
+            if not self._in_flight or self.read_bytes >= self._period_end_bytes:
+                self._recent, self._period_end_bytes = {}, self.read_bytes + PERIOD_BYTES
             self._totals.append((now_ns, self.busy_ns, self.major_faults()))
         if self.pending_ns() >= SLOW_READ_NS:
             self._requested.clear()
