@@ -48,8 +48,8 @@ from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, S
 PUTS_AT_ONCE: Final = 64
 """Consecutive puts are applied in groups of this size, with one quota check and one `warm_cpu_cache` per group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
-"""A command that ends leases, and so removes their keys, does at least this much work before it may pause. The unit is
-that of `KeyTable.work_bytes`.
+"""A command that ends leases, and so removes their keys, does at least this much work before it may pause, and so does
+a round of probes. The unit is that of `KeyTable.work_bytes`.
 """
 PROBE_WORK_BYTES: Final = 16 << 10
 """The cost, in `KeyTable.work_bytes`, of finding out whether the pages of one record are cached."""
@@ -170,8 +170,13 @@ class EntryApplier:
             missing = [key for key in dict.fromkeys(record_keys[lo : lo + 2 * LOOKUPS_AT_ONCE]) if key not in cached]
             cached.update(missing)
             while missing and self.pause_at < NO_PAUSE:
-                table.work_bytes += PROBE_WORK_BYTES * len(missing)
-                missing = [key for key in missing if not table.request_write(key)]
+                probed, missing = missing, []
+                for key in probed:
+                    if table.work_bytes >= self.pause_at + COMMAND_STEP_BYTES:
+                        yield from self._wait_for_pages()
+                    table.work_bytes += PROBE_WORK_BYTES
+                    if not table.request_write(key):
+                        missing.append(key)
                 if missing:
                     yield from self._wait_for_pages()
 

@@ -6,6 +6,8 @@ long keys that lie outside the range although they begin like one of its bounds.
 """
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import NotCached
+from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     data_prefix,
@@ -42,6 +44,7 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     entries: list[KeyEntry] = []
     visited: list[bytes] = []
     count = size = skipped = skipped_bytes = 0
+    is_cached = True
     begin = prefix + max(stored_lo, operation.start)
     expected_bytes = SKIPPED_BYTES_MAX if operation.keys_only or operation.count_only else 2 * bytes_max + 1
     for record_key, record in keys.records.scan(begin, end, entries_max + 1, expected_bytes):
@@ -50,7 +53,10 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
         if count < entries_max:
             stored = decode_record(record_key, record)
             if not has_long_bound or (lo <= stored.key and (hi is None or stored.key < hi)):
-                entry = keys.if_alive(stored)
+                try:
+                    entry = keys.if_alive(stored)
+                except NotCached:
+                    entry, is_cached = stored, False  # Go on, to request the other leases too.
             keys.work_bytes += RECORD_WORK_BYTES + len(record)
             if entry is None or operation.keys_only or operation.count_only:
                 skipped_bytes += len(record)
@@ -60,6 +66,7 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
                 size += len(entry.key) if operation.keys_only else len(entry.key) + len(entry.value)
         skipped_enough = skipped > SKIPPED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or skipped_enough:
+            require_cached(is_cached)
             keys.fingerprints.check_range(begin, record_key, visited)
             return ScanResult(keys.revision, entries, count, True, key)
         visited.append(record_key)
@@ -71,5 +78,6 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
         if operation.keys_only:
             entry.value = b""
         entries.append(entry)
+    require_cached(is_cached)
     keys.fingerprints.check_range(begin, end, visited)
     return ScanResult(keys.revision, entries, count)

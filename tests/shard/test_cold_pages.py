@@ -7,7 +7,7 @@ from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.shard.request import Request
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, Put, PutMany, RevokeLease, Scan
+from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, ListKeys, Put, PutMany, RevokeLease, Scan
 from raftcache.storage.fs.prefetch import READS_IN_FLIGHT_MAX
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.caching_client import SteppedCachingClient
@@ -149,6 +149,89 @@ def test_only_a_pipelined_read_waits_for_a_cold_one(is_forwarded: bool) -> None:
         nodes.put(leader, b"{a}hot", b"new")
     nodes.run()
     assert [b"{a}cold", b"new"] == [each.result.entry.value for each in replies]
+
+
+@pytest.mark.parametrize("is_redirected", [False, True])
+def test_a_pipelined_read_takes_a_parked_one_along_to_the_leader(is_redirected: bool) -> None:
+    """Left at the follower, the first read would see a write that the second has missed."""
+    nodes = InProcessCluster()
+    leader = fill(nodes)
+    follower = next(node for node in nodes if node is not leader)
+    make_cold(nodes)
+    with follower.page_cache.hanging():
+        first = nodes.get(follower, KEYS[0])
+        if is_redirected:
+            nodes.put(leader, KEYS[1])  # The follower cannot apply it.
+        else:
+            follower.forward_all_reads()
+        nodes.tick()
+        second = PendingRequest(Request(None, Get(KEYS[0]), slot_of(KEYS[0]), 1 << 60, pipelined=True))
+        follower.server.submit([second.request], second)
+        nodes.until(lambda: second.request.replied, "the second read")
+        nodes.put(leader, KEYS[0], b"new")
+        nodes.tick()
+        follower.page_cache.pages_max = 0
+    nodes.run()
+    assert [KEYS[0]] * 2 == [each.result.entry.value for each in (first, second)]
+    assert not follower.replica().reads
+
+
+@pytest.mark.parametrize(
+    "operation", [Scan(b"", limit=999), ListKeys(0, 1 << 62, 999, 0, b"string"), DeleteMany(KEYS[:60], 999), None]
+)
+def test_the_leases_of_many_keys_are_loaded_together(operation: Scan | ListKeys | DeleteMany | None) -> None:
+    """Each key has a lease of its own. Without an operation, the leases expire."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    for key in KEYS[:60]:
+        nodes.ask(leader, Put(key, b"v", lease=nodes.ask(leader, GrantLease(key, 3_000)).result.lease))
+    with cold_pages(nodes):
+        if operation is None:
+            nodes.until(lambda: not machine_of(leader).record_count, "the leases to expire")
+        else:
+            assert nodes.ask(leader, operation, shard=SHARD).result.revision
+    assert leader.page_cache.waits < 30
+
+
+@pytest.mark.parametrize(("pages_max", "page_bytes"), [(0, 4096), (8, 1 << 20)])
+def test_a_flush_ends_although_a_slow_disk_loses_its_pages_again(
+    pages_max: int, page_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Loading them takes over a second each time. Either none stays cached, or they are large and only a few do."""
+    nodes = InProcessCluster(1)
+    leader = fill(nodes)
+    make_cold(nodes)
+    fill(nodes, KEYS[:96])
+    nodes.tick(11)
+    cache, ended = leader.page_cache, []
+    monkeypatch.setattr("tests.framework.fakes.page_cache.PAGE_BYTES", page_bytes)
+    cache.drop(pages_max or 1)
+    leader.engine.flusher.flush(leader.replica(), lambda: ended.append(True))
+    while not ended:
+        assert cache.waits < 1000
+        if not leader.scheduler.soon:
+            leader.clock.advance_ns(400_000_000)
+            cache.prefetcher.tick()
+        elif not pages_max:
+            cache.drop()
+        assert leader.scheduler.step()
+
+
+def test_probing_large_records_is_done_in_steps() -> None:
+    """A probe for a write reads the record, which may be far larger than the entry."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    for key in KEYS[:20]:
+        nodes.put(leader, key, bytes(1 << 20))
+    make_cold(nodes)
+    leader.page_cache.pages_max = 0
+    stored, read = machine_of(leader).table.records.stored, []
+    stored._touch = lambda key, with_value: read.append(key)
+    write = nodes.ask(leader, PutMany(KEYS[:20], KEYS[:20]), shard=SHARD, run=False)
+    while not write.request.replied:
+        read.clear()
+        assert leader.scheduler.step()
+        assert len(read) < 15
 
 
 def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:

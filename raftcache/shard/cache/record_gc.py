@@ -43,7 +43,7 @@ class RecordGc:
             removal = self._next_removal(replica, machine)
         except NotCached:
             self._in_flight.add(replica)
-            self._prefetcher.wait(partial(self._continue, replica, None))
+            self._prefetcher.wait_in_background(partial(self._continue, replica, None))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
         else:

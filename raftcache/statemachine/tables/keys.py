@@ -264,7 +264,12 @@ class KeyTable:
         records = self.records
         if not records.request(record_key):
             return False
-        return records.get(record_key) is not None or self.fingerprints.request_block(record_key)
+        record = records.get(record_key)
+        if record is None:
+            return self.fingerprints.request_block(record_key)
+        self.work_bytes += len(record)
+        lease = lease_of(record) if len(record) > 1 else 0  # The write itself verifies the record.
+        return not lease or all(records.request(data_prefix(each) + key_of(lease)) for each in (LEASES, MEMBERS))
 
     def request_scan(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
         """Is `Records.request_range` for the next step of a pass over the records. It includes the keys beyond them

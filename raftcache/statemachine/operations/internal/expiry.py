@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from raftcache.formats import U32
 from raftcache.ids import Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
-from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LEASES
+from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LEASES, MEMBERS
 from raftcache.statemachine.model.ttl import lifetime_after_use
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables import leases
@@ -30,6 +30,7 @@ class Expire(MaintenanceOperation):
     def lookups(self, table: KeyTable) -> list[bytes]:
         found = [data_prefix(self.namespace) + key for key in self.keys]
         if self.namespace == LEASES:
+            table.records.require([data_prefix(MEMBERS) + key for key in self.keys])
             for key in self.keys:
                 if len(found) < 2 * len(self.keys) + LEASE_KEYS_MAX:
                     found += table.lease_record_keys(int.from_bytes(key[-8:]))

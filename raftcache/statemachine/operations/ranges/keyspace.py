@@ -9,6 +9,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import NotCached
 from raftcache.formats import U32
 from raftcache.ids import Slot
+from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import LEASES
@@ -105,6 +106,7 @@ class ListKeys(KeyspaceRead):
     def _fill(self, page: ListKeysResult, order: SlotIndex, table: KeyTable) -> int:
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached. Returns the next cursor."""
         visited = alive = size = key_bytes = last = 0
+        is_cached = True
         expired = self._expired_keys(table) if self.type_name is None else None
         for cursor, key in order.keys.since(self.lo):
             if cursor >= self.hi:
@@ -115,6 +117,7 @@ class ListKeys(KeyspaceRead):
                 or size >= PAGE_BYTES_MAX
                 or key_bytes >= PAGE_KEY_BYTES_MAX
             ):
+                require_cached(is_cached)
                 return cursor
             visited, last = visited + 1, cursor
             if not _needs_record(key, expired):
@@ -132,10 +135,15 @@ class ListKeys(KeyspaceRead):
                 raise
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
             size, key_bytes = size + len(entry.value), key_bytes + len(entry.key)
-            if table.if_alive(entry) is not None:
+            try:
+                is_alive = table.if_alive(entry) is not None
+            except NotCached:
+                is_alive, is_cached = True, False  # Go on, to request the other leases too.
+            if is_alive:
                 alive += 1
                 if self.type_name is None or self.type_name == entry.value_type.name.lower().encode():
                     page.keys.append(entry.key)
+        require_cached(is_cached)
         return self.hi
 
     def _expired_keys(self, table: KeyTable) -> set[bytes] | None:
