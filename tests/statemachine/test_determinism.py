@@ -42,8 +42,9 @@ ADVISORY = {
     "key_queues.py": {"call of hash()"},
     "eviction_policy.py": {"import of math.log2"},
     "nodes.py": {"import of msgspec.msgpack"},
+    "packed_keys.py": {"import of ctypes"},
 }
-"""Allowed because these modules decide no state: they detect damage, or tell a leader what to propose."""
+"""Allowed because these uses decide no state: they detect damage, advise a leader, or spare the garbage collector."""
 PROJECT = (
     "raftcache.statemachine",
     "raftcache.ids",

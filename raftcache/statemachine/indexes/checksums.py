@@ -12,6 +12,7 @@ written again and again costs nothing here.
 from typing import Final
 
 from raftcache.errors import Corruption
+from raftcache.statemachine.indexes.packed_keys import untracked
 from raftcache.statemachine.model.layout import TABLE_DATA, damaged_record_error, verify_record
 
 KEPT_BYTES: Final = 6
@@ -35,7 +36,7 @@ class RecordChecksums:
 
     def __init__(self, count: int = 0) -> None:
         """Starts without checksums, and with the buckets for `count` records."""
-        self._buckets = [b""] * (count // BUCKET_CHECKSUMS + 1)
+        self._buckets: list[bytes] = untracked([b""] * (count // BUCKET_CHECKSUMS + 1))
         self._mask: int = (1 << len(self._buckets).bit_length()) - 1
         """The bits of a hash that choose its bucket. The highest is dropped if that bucket does not exist yet."""
         self._count = 0

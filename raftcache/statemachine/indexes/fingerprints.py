@@ -23,6 +23,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from raftcache.errors import Corruption
+from raftcache.statemachine.indexes.packed_keys import untracked
 from raftcache.statemachine.model.layout import TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 
@@ -53,9 +54,9 @@ class Fingerprints:
     def __init__(self, records: Records, starts: list[bytes], prints: list[str]) -> None:
         """`starts` and `prints` are the `blocks_of` all keys in `records`. Both may be empty if there are no keys."""
         self._records = records
-        self._starts = starts or [TABLE_DATA]
+        self._starts: list[bytes] = untracked(starts or [TABLE_DATA])
         """Invariant: they ascend from `TABLE_DATA`."""
-        self._fingerprints = prints or [""]
+        self._fingerprints: list[str] = untracked(prints or [""])
         self._removed: dict[bytes, int] = {}
         """How many keys were removed from each block since `forget_removals`, by the block's first key."""
         self.tombstone_run_max = 0

@@ -13,7 +13,7 @@ from array import array
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape, untracked
 
 NO_HANDLE: Final = 0
 """The handle that stands for a key that is in no queue."""
@@ -46,7 +46,7 @@ class KeyQueues:
         self._queues = array("B", range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
-        self._pages = [_EMPTY_PAGE] * (queues // PAGE_KEYS + 1)
+        self._pages: list[bytes] = untracked([_EMPTY_PAGE] * (queues // PAGE_KEYS + 1))
         """The keys in the order of their handles, `PAGE_KEYS` to each `bytes` object. An unused handle has the empty
         key.
         """

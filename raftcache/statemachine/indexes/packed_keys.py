@@ -4,10 +4,22 @@ A `bytes` object of its own costs a key about 50 bytes beyond its length. Packed
 Searching, splitting and joining packed keys are single calls of `bytes` methods, and so are fast even when interpreted.
 """
 
-from typing import Final
+import ctypes
+from typing import Any, Final, TypeVar
 
 SEPARATOR: Final = b"\xff"
 """The byte between two packed keys. It does not occur in an escaped key, nor in UTF-8 text."""
+
+_Item = TypeVar("_Item")
+_untrack: Final[Any] = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untracked(items: list[_Item]) -> list[_Item]:
+    """Returns `items`, hidden from the garbage collector. A list of strings is in no reference cycle, and visiting the
+    indexes would cost each full collection 14 ms for a million keys.
+    """
+    _untrack(items)
+    return items
 
 
 def escape(key: bytes) -> bytes:

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape, untracked
 
 SCORE_BYTES: Final = 8
 BLOCK_BYTES_MAX: Final = 4096
@@ -29,8 +29,8 @@ class ScoredKeySet:
     def __init__(self) -> None:
         self.count = 0
         """The number of keys in the set."""
-        self._blocks = [SEPARATOR]
-        self._borders: list[bytes] = []
+        self._blocks: list[bytes] = untracked([SEPARATOR])
+        self._borders: list[bytes] = untracked([])
         """The first possible item of each block after the first.
 
         Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`.

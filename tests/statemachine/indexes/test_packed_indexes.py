@@ -1,5 +1,6 @@
 """The indexes that pack keys into shared objects: they agree with plain models for any keys, and stay small."""
 
+import gc
 import random
 import tracemalloc
 
@@ -7,11 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.eviction_policy import S3FifoPolicy
+from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.ghost_queue import GhostQueue
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
+from tests.framework.fakes.records import MemoryRecords
 
 AWKWARD_BYTES = b"\x00\x01\xfd\xfe\xff"
 """The bytes that escaping replaces or writes, and their neighbour."""
@@ -104,3 +108,13 @@ def test_due_keys_stay_due_until_they_are_removed() -> None:
     order.add(1, b"due")
     order.add(9, b"later")
     assert [[b"due"]] * 2 == [order.first(5, 9) for _ in range(2)]
+
+
+def test_the_garbage_collector_skips_the_lists_that_grow_with_the_keys() -> None:
+    """A full collection would otherwise block the event loop for a second at 70 million keys."""
+    queues, scored, prints = KeyQueues(1), ScoredKeySet(), Fingerprints(MemoryRecords(), [], [])
+    for number in range(1000):
+        queues.add(b"%d" % number, 0)
+        scored.add(number, b"%d" % number)
+    lists = queues._pages, scored._blocks, scored._borders, prints._starts, prints._fingerprints
+    assert not any(gc.is_tracked(each) for each in (*lists, RecordChecksums()._buckets))
