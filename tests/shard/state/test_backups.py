@@ -9,7 +9,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.messages import MakeBackupCopyRequest
+from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.state import backups
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
@@ -19,6 +19,7 @@ from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.storage.state.engine import ExportPiece
 from tests.framework.fakes.state import PagedExport
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.replica_state import make_cold
 from tests.framework.nodes.watch_stream import Stream
 
 BACKUP = 7
@@ -76,6 +77,57 @@ def test_a_follower_catches_up_before_it_is_copied(nodes: InProcessCluster) -> N
         assert late.replica().raft.applied < index
     copied(nodes, late)
     assert late.observer.of("backup_copy_taken")[0]["index"] >= index
+
+
+def test_a_copy_does_not_use_a_flush_that_began_before_the_last_write(nodes: InProcessCluster) -> None:
+    """A checkpoint's flush waits for the disk while a write is acknowledged and the backup begins."""
+    node = nodes.lead()
+    make_cold(nodes)
+    nodes.put(node, b"k", b"old")
+    node.page_cache.drop()
+    with node.page_cache.hanging():
+        node.engine.checkpointer.begin(node.replica())
+        index = nodes.put(node, b"k", b"new").reply.index
+        ask(nodes, "make_backup_copy", SHARD, node.node)
+        assert node.replica().machine.write_back.storing
+    copied(nodes, node)
+    assert node.observer.of("backup_copy_taken")[0]["index"] >= index
+
+
+def test_a_backup_is_not_continued_from_another_copy_after_a_power_cut(nodes: InProcessCluster) -> None:
+    """Its parts would belong to two states."""
+    old = copied(nodes, node := follower(nodes))
+    offset = len(ask(nodes, "read", SHARD, node.node, copy=old, offset=0)[0])
+    node.crash()
+    nodes.put(nodes.lead(), b"k")
+    node.start()
+    nodes.tick(3)
+    new = copied(nodes, node)
+    with pytest.raises(PreconditionFailed, match="no longer"):
+        ask(nodes, "read", SHARD, node.node, copy=old, offset=offset)
+    assert ask(nodes, "read", SHARD, node.node, copy=new, offset=0)[0]
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_released_copy_retains_no_pages(nodes: InProcessCluster, is_taken: bool) -> None:
+    """That also holds if its flush was still running."""
+    node = nodes.lead()
+    node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+    if is_taken:
+        nodes.run()
+    assert is_taken == bool(node.replica().state.state_copies.streams)
+    node.engine.backups.on_release(ReleaseBackupCopyRequest(BACKUP, SHARD))
+    nodes.tick()
+    assert [] == node.replica().state.state_copies.streams
+
+
+def test_a_copy_does_not_expire_while_it_is_read(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reading a large shard takes longer than an idle copy is kept."""
+    monkeypatch.setattr(backups, "KEEP_NS", 3 * nodes.settings.raft.tick_ns)
+    copy = copied(nodes, node := follower(nodes))
+    for _ in range(4):
+        nodes.tick(2)
+        assert ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)[0]
 
 
 def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:

@@ -1,13 +1,15 @@
 """A receiver without room for two states gives up its own, but only if nothing depends on it."""
 
+import errno
 from contextlib import suppress
 from itertools import count
 
 import pytest
 
-from raftcache.errors import StorageFull
+from raftcache.errors import StorageFull, Unavailable
 from raftcache.ids import Index, ShardId
 from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
+from raftcache.storage.state.commit_stream import SnapshotReader
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, change
 from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_verifying, restart_without_state, value
 
@@ -205,7 +207,8 @@ def test_lack_of_room_is_not_reported_once_the_transfer_has_begun() -> None:
     assert {} == nodes[3].engine.snapshots.failures()
 
 
-def test_state_stays_if_the_follower_catches_up_while_it_asks() -> None:
+@pytest.mark.parametrize("also", ["nothing", "is rebuilt", "compacts its log"])
+def test_state_stays_if_the_follower_catches_up_while_it_asks(also: str) -> None:
     """It may have acknowledged the snapshot's last entry meanwhile."""
     nodes = filled()
     limit_disk(nodes[3])
@@ -213,11 +216,18 @@ def test_state_stays_if_the_follower_catches_up_while_it_asks() -> None:
     with pytest.raises(StorageFull):
         offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
     assert 2 == len(nodes.held)
+    if also == "is rebuilt":
+        nodes[3].engine.lifecycle.rebuild(nodes[3].replica(), "a test")
+        nodes.until(nodes.caught_up, "the rebuild")
     nodes.put(nodes[1], KEY)
+    if also == "compacts its log":
+        nodes.put(nodes[1], KEY)
+        compact(nodes, nodes[3])
     for call in nodes.held:
         nodes.let_go(call)
     nodes.run()
     assert nodes[3].replica().machine is not None
+    assert nodes[3].replica().state.is_open
 
 
 def test_state_stays_if_damage_may_have_removed_the_missing_entries() -> None:
@@ -231,6 +241,98 @@ def test_state_stays_if_damage_may_have_removed_the_missing_entries() -> None:
         offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
     nodes.run()
     assert nodes[3].replica().machine is not None
+
+
+def test_damaged_state_stays_if_its_log_cannot_continue_the_third_voters_state() -> None:
+    """A state that is so far behind is no second copy."""
+    nodes = filled()
+    outdate(nodes, nodes[2])
+    compact(nodes, nodes[3])
+    limit_disk(nodes[2], -10 * STATE_BYTES)
+    nodes[2].start()
+    limit_disk(nodes[3])
+    restart_without_state(nodes[3])
+    nodes.tick(40)
+    assert (0, True) == (discards(nodes[3]), SHARD in nodes[3].engine.snapshots.failures())
+
+
+def test_state_stays_if_the_log_of_a_voter_that_needs_a_snapshot_begins_right_after_it() -> None:
+    """That voter's own database does not count, even if it is open."""
+    nodes = filled()
+    limit_disk(nodes[3])
+    nodes.cut(nodes[1], nodes[3])
+    nodes.put(nodes[1], KEY)
+    nodes.heal()
+    nodes[2].replica().raft.log.state_lost = True
+    assert nodes[3].replica().raft.last_index == nodes[2].replica().log.start_index
+    with pytest.raises(StorageFull):
+        offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
+    nodes.run()
+    assert nodes[3].replica().state.is_open
+
+
+def test_voter_with_a_complete_log_acknowledges_entries_after_its_discard() -> None:
+    """It is not outdated, so the shard still tolerates the loss of another node."""
+    nodes = filled()
+    limit_disk(nodes[3])
+    nodes[3].replica().raft.log.state_lost = nodes.hold_snapshots = True
+    with pytest.raises(StorageFull):
+        offer(nodes[3], SHARD, ahead=0, size=STATE_BYTES)
+    nodes.until(lambda: nodes[3].replica().machine is None, "the discard")
+    nodes[2].crash()
+    write = nodes.put(nodes[1], KEY)
+    nodes.tick(3)
+    assert write.result.succeeded
+
+
+def leftovers(node: InProcessNode) -> list[str]:
+    return [path for path in node.disk.paths() if "/snapshot-" in path]
+
+
+@pytest.mark.parametrize("free_bytes", [STATE_BYTES // 2, 3 * STATE_BYTES], ids=["discarded", "kept"])
+def test_receiver_whose_disk_fills_midway_frees_the_space_and_catches_up_later(free_bytes: int) -> None:
+    """It reports the failure, and the sender releases its commit."""
+    nodes = filled()
+    outdate(nodes, node := nodes[3])
+    limit_disk(node, free_bytes)
+    node.start()
+    node.disk.inject("pwrite", errno.ENOSPC, path_part="/snapshot-", skip=1)
+    nodes.until(lambda: "/snapshot-" in node.engine.snapshots.failures().get(SHARD, ""), "the full disk")
+    assert ([], []) == (leftovers(node), nodes[1].replica().state.state_copies.streams)
+    nodes.until(nodes.caught_up, "the next snapshot")
+    assert (b"new", {}) == (value(nodes, node), node.engine.snapshots.failures())
+
+
+@pytest.mark.parametrize("chunks", [2, *(pytest.param(chunks, marks=pytest.mark.slow) for chunks in (0, 1, 3))])
+def test_sender_survives_a_power_cut_after_every_chunk(chunks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The receiver has discarded its state and the third node is down, so only the sender's own state can help."""
+    nodes = filled()
+    outdate(nodes, nodes[3])
+    nodes[3].start()
+    nodes.until(lambda: bool(discards(nodes[3])), "the discard")
+    nodes.hold_snapshots = True
+    nodes.until(lambda: bool(nodes.held_snapshots), "the next offer")
+    sent, chunk = count(), SnapshotReader.chunk
+
+    def chunk_under_load(reader: SnapshotReader) -> bytes:
+        for _ in range(2):
+            assert nodes.put(nodes[1], KEY, b"newest").result.succeeded
+            nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+            nodes.run()
+        if next(sent) < chunks:
+            return chunk(reader)
+        nodes[1].crash()
+        raise Unavailable("the connection is lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SnapshotReader, "chunk", chunk_under_load)
+        nodes.held_snapshots.pop()()
+    nodes.hold_snapshots = False
+    nodes[2].crash()
+    assert (None, []) == (nodes[1].server, leftovers(nodes[3]))
+    nodes[1].start()
+    assert b"newest" == value(nodes, nodes.lead())
+    nodes.until(nodes.caught_up, "the snapshot")
 
 
 def test_two_transfers_do_not_count_on_the_same_space() -> None:
@@ -289,7 +391,7 @@ def test_learner_that_crashes_before_its_log_names_its_first_snapshot_gets_anoth
     nodes.until(nodes.caught_up, "the snapshot")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_receiver_survives_a_power_cut_at_every_step() -> None:
     """It never takes its own discard for damage, and catches up."""
     for step in count():

@@ -1,5 +1,6 @@
 """Backup archives: saved records are read back unchanged, and all damage is detected."""
 
+import os
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -85,6 +86,31 @@ def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, 
     with pytest.raises(Corruption):
         saved(tmp_path, records)
     assert not BackupArchive(str(tmp_path), "one").manifest().complete
+
+
+def test_a_power_cut_of_the_client_leaves_only_whole_files(
+    shard: Shard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each file is synced before it gets its name, and that name is synced before the next file gets one."""
+    synced_bytes: dict[Path, int] = {}
+    unsynced_directories: set[Path] = set()
+
+    def fsync(descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        synced_bytes[path] = path.stat().st_size
+        unsynced_directories.discard(path)
+
+    def rename(draft: Path, path: Path) -> None:
+        assert (draft.stat().st_size, set()) == (synced_bytes.pop(draft, 0), unsynced_directories)
+        unsynced_directories.add(path.parent)
+        named.add(draft.replace(path))
+
+    named: set[Path] = set()
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(Path, "rename", rename)
+    saved(tmp_path, shard.records)
+    assert set() == unsynced_directories
+    assert set() < {path for path in tmp_path.rglob("*") if path.is_file()} <= named
 
 
 def test_a_backup_is_never_overwritten(shard: Shard, tmp_path: Path) -> None:

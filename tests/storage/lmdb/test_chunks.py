@@ -109,6 +109,16 @@ def test_readers_see_whole_records_and_no_chunk_is_left_behind(tmp_path: Path, s
         assert 2 * PAGESIZE == records.live_bytes()
 
 
+def test_hundreds_of_chunks_are_joined_in_order(tmp_path: Path) -> None:
+    """A value of 1 MiB already has more chunks than one byte can number."""
+    value = Random(1).randbytes(260 * PAGESIZE)
+    with closing(LmdbRecords(tmp_path, ALWAYS_CHUNKS)) as records:
+        records.put(b"key", value)
+        records.flush()
+        assert chunk_count(records) > 256
+        assert value == records.get(b"key") == read_all(tmp_path / DATA_FILE)[b"key"]
+
+
 def test_damaged_free_list_fails_a_large_put(records: LmdbRecords) -> None:
     """The state is lost, as after any other error of LMDB."""
     write(records, range(100), ONE_PAGE)

@@ -1,5 +1,6 @@
 """After a probe has said "cached", LMDB reads without a major page fault."""
 
+import ctypes
 import errno
 import os
 import random
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.statemachine.model.records import RecordAccess
+from raftcache.storage.fs import page_cache
 from raftcache.storage.fs.page_cache import CachedFile, major_faults
 from raftcache.storage.fs.prefetch import PROBES_PER_MISS, READS_IN_FLIGHT_MAX, Prefetcher
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
@@ -101,6 +103,33 @@ def test_a_probed_access_causes_no_fault(
         assert 0 == faults_of(partial(act, key)), key[-9:]
         records.flush()
     assert waits > 10
+
+
+@pytest.mark.parametrize("answer", ["error", "cached", "missing", "random"])
+def test_a_mincore_that_fails_or_lies_costs_only_time(
+    database: ColdDatabase, answer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every access goes ahead after a few waits, and at once unless its pages are reported as missing."""
+    records, draw, waits = database.records, random.Random(1), 0
+
+    def mincore(address: int, size: int, resident: ctypes.Array[ctypes.c_char]) -> int:
+        resident.raw = bytes(draw.randrange(2) if answer == "random" else answer == "cached" for _ in resident.raw)
+        return -1 if answer == "error" else 0
+
+    monkeypatch.setattr(page_cache._libc, "mincore", mincore)
+    for key, size in ((KEYS[500], 900), (KEYS[907], 300_000)):
+        waits += sum(database.load(partial(records.request, key, access)) for access in RecordAccess)
+        waits += database.load(partial(records.request_range, key, None, 5, 1 << 20))
+        assert bytes(size) == records.get(key)
+    assert (answer in ("missing", "random")) == (waits > 0)
+
+
+def test_reads_go_ahead_if_the_file_cannot_be_mapped_for_probes(
+    database: ColdDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No page was requested, so they would wait for ever."""
+    monkeypatch.setattr(page_cache._libc, "mmap", lambda *arguments: -1)
+    assert database.records.request(KEYS[500], RecordAccess.GET)
 
 
 def test_a_probed_range_causes_no_fault(database: ColdDatabase) -> None:

@@ -262,6 +262,13 @@ def test_damaged_state_is_reported_and_kept_until_a_snapshot_replaces_it(
     home.loop.run_until(lambda: [*MANIFESTS, "state-2"] == home.names(2))
 
 
+def test_discarded_state_is_not_taken_for_a_lost_file_after_a_restart(replica: Replica) -> None:
+    """The manifest says why the database is gone."""
+    replica.store.discard()
+    with pytest.raises(Corruption, match="discarded to make room"):
+        replica.reopen()
+
+
 def test_damage_before_a_clean_shutdown_is_found_at_the_start(home: Home, replica: Replica) -> None:
     """The last checkpoint of a clean shutdown does not vouch for a page that was damaged before it."""
     flip(home, replica.store.data_path, VALUE)

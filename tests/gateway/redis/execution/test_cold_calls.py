@@ -90,6 +90,19 @@ def test_other_calls_pass_one_that_waits_for_the_disk() -> None:
     assert [12, b"1"] == wire.replies(4)[-1]
 
 
+def test_a_pipelined_get_sees_no_older_state_than_the_cold_get_before_it() -> None:
+    """Another client writes the cached key while the first GET waits."""
+    wire = filled()
+    nodes, other = wire.servers.nodes, wire.servers.connect(wire.servers.nodes[1])
+    make_cold(nodes)
+    other.call("SET k2 old")
+    with nodes[1].page_cache.hanging():
+        wire.send("GET k1", "GET k2")
+        nodes.run()
+        other.call("SET k2 new")
+    assert [b"1", b"new"] == wire.replies(2)
+
+
 def test_a_suspended_read_sees_one_version_of_its_collection() -> None:
     """A write of pages before and behind the place where the read waits is seen wholly or not at all."""
     wire = filled()
@@ -123,18 +136,21 @@ def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> Non
     assert [b"1", b"1"] == wire.pipeline("HGET hash k7", "GET k0")
 
 
-def test_a_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
+def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
     """The key has left the memtable and the cache right after its write. No tick is needed."""
     servers = RedisServers(1, kind="pinned", memtable_bytes=1)
     node = servers.nodes[1]
-    blocked, writer = servers.connect(node), servers.connect(node)
-    blocked.send("BLPOP jobs 0")
+    writer, *clients = [servers.connect(node) for _ in range(3)]
+    for blocked in clients:
+        blocked.send("BLPOP jobs 0")
     make_cold(servers.nodes)
     executor = servers.by_node[node]._executor
     on_written, written = executor.on_written, []
     executor.on_written = lambda *arguments: written.append(arguments)
-    writer.call("RPUSH jobs first")
-    node.page_cache.drop()
-    on_written(*written[0])
-    servers.nodes.run()
-    assert b"first" in blocked.received
+    for blocked in clients:
+        writer.call("RPUSH jobs element")
+        node.page_cache.drop()
+        on_written(*written[-1])
+        servers.nodes.run()
+        assert b"element" in blocked.received
+        make_cold(servers.nodes)
