@@ -61,7 +61,7 @@ _Read = tuple[PrefetchedFile, int, int]
 _Callback = Callable[[], None]
 
 
-class _ReadQueue:
+class _PrefetchQueue:
     """The parked work of one kind whose reads have not all started."""
 
     def __init__(self) -> None:
@@ -95,12 +95,12 @@ class Prefetcher:
         self._probes_left = 0
         self._requested: dict[_Read, None] = {}
         """The reads since the last wait that could not start at once."""
-        self._writes, self._background = _ReadQueue(), _ReadQueue()
-        self._small_reads, self._large_reads = _ReadQueue(), _ReadQueue()
+        self._writes, self._background = _PrefetchQueue(), _PrefetchQueue()
+        self._small_reads, self._large_reads = _PrefetchQueue(), _PrefetchQueue()
         self._queues = [self._writes, self._small_reads, self._large_reads, self._background]
         self._queued: set[_Read] = set()
         """The reads in the queues that are still needed. Several pieces of work may list the same one."""
-        self._in_flight: dict[_Read, _ReadQueue | None] = {}
+        self._in_flight: dict[_Read, _PrefetchQueue | None] = {}
         """The reads that the disk has, oldest first, each with the queue that it came from."""
         self._in_flight_bytes = 0
         self._recent: dict[tuple[str, int], int] = {}
@@ -181,7 +181,7 @@ class Prefetcher:
             while self._waiting:
                 self._call_soon(self._waiting.popleft()[1])
 
-    def _park(self, queue: _ReadQueue, then: _Callback, deadline_ns: int) -> None:
+    def _park(self, queue: _PrefetchQueue, then: _Callback, deadline_ns: int) -> None:
         if not self._in_flight:
             self._call_soon(then)
             return
@@ -193,7 +193,7 @@ class Prefetcher:
         queue.work.append((reads, deadline_ns, then))
         self._release(queue, 0)
 
-    def _release(self, queue: _ReadQueue, now_ns: int) -> None:
+    def _release(self, queue: _PrefetchQueue, now_ns: int) -> None:
         """Lets the first work in `queue` wait only for the reads in flight, if it needs no others or is overdue."""
         while queue.work and (not queue.work[0][0] or queue.work[0][1] <= now_ns):
             dropped, _, then = queue.work.popleft()
@@ -209,7 +209,7 @@ class Prefetcher:
         now_ns = self._clock.monotonic_ns()
         self._queues.append(self._queues.pop(0))  # The queues take turns to win a tie.
         while True:
-            chosen: _ReadQueue | None = None
+            chosen: _PrefetchQueue | None = None
             for queue in self._queues:
                 self._release(queue, now_ns)
                 if queue.work and (chosen is None or queue.in_flight_bytes < chosen.in_flight_bytes):
@@ -223,7 +223,7 @@ class Prefetcher:
                 chosen.in_flight_bytes += read[2]
                 self._start(read, chosen)
 
-    def _start(self, read: _Read, queue: _ReadQueue | None) -> None:
+    def _start(self, read: _Read, queue: _PrefetchQueue | None) -> None:
         file, offset, size = read
         self._in_flight[read] = queue
         self._in_flight_bytes += size
