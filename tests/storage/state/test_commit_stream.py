@@ -123,5 +123,6 @@ def test_database_is_not_reopened_for_a_larger_map_while_it_is_read(replica: Rep
         replica.commit()
         replica.store.checkpoint_now()
     assert expected.data == b"".join(iter(reader.chunk, b""))
+    assert not replica.store.needs_to_grow(), "each checkpoint for it would block the event loop in vain"
     reader.close()
     assert replica.store.needs_to_grow()

@@ -149,8 +149,14 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
     executor.on_written = lambda *arguments: written.append(arguments)
     for blocked in clients:
         writer.call("RPUSH jobs element")
+        node.engine.flusher.flush(node.replica(), lambda: None)
+        servers.nodes.run()
+        node.page_cache.prefetcher._recent.clear()  # A page that was loaded just now is left to a page fault.
         node.page_cache.drop()
-        on_written(*written[-1])
+        with node.page_cache.hanging():
+            on_written(*written[-1])
+            servers.nodes.run()
+            assert b"element" not in blocked.received
         servers.nodes.run()
         assert b"element" in blocked.received
         make_cold(servers.nodes)
