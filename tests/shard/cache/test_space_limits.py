@@ -18,6 +18,7 @@ from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.replica_state import restart_verifying
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port
 from tests.framework.processes.redis_ports import port_of
@@ -136,6 +137,33 @@ def test_the_smallest_node_decides_even_as_a_follower_that_is_down() -> None:
     cluster.small.start()
     cluster.tick(40)
     assert (held + 20, []) == (cluster.write("cache", 20), cluster.causes("cache"))
+
+
+@pytest.mark.slow
+def test_a_nodes_limit_holds_while_it_verifies_its_state() -> None:
+    """It cannot measure a database that is not open, and must later find a cache that fits."""
+    cluster = SmallNodes(3)
+    cluster.create("cache")
+    cluster.write("cache", 10)
+    engine = cluster.nodes[1].engine
+    number = engine.metadata.namespaces.named("cache").number
+    size, _ = engine.space_limiter.limits_of(SHARD, number)
+    restart_verifying(cluster.small)
+    cluster.nodes.tick(30)
+    assert DISK_BYTES > size == engine.space_limiter.limits_of(SHARD, number)[0]
+
+
+@pytest.mark.slow
+def test_the_node_with_the_least_memory_decides() -> None:
+    """More memory on one node does not let the cache outgrow the others."""
+    cluster = SmallNodes(3, memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2_000)
+    node = cluster.nodes[cluster.small.engine.metadata.shards[SHARD].replicas[-1].node]
+    node.stop()
+    node.settings = with_settings(node.settings, memory_bytes_max=4 << 30)
+    node.start()
+    cluster.admin = cluster.nodes.make_leader(cluster.nodes[1]).administration.namespaces
+    cluster.create("cache")
+    assert 10 == cluster.write("cache", 20)
 
 
 @pytest.mark.slow

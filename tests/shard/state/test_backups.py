@@ -121,6 +121,15 @@ def test_a_released_copy_retains_no_pages(nodes: InProcessCluster, is_taken: boo
     assert [] == node.replica().state.state_copies.streams
 
 
+def test_a_copy_that_was_read_to_its_end_can_be_read_again(nodes: InProcessCluster) -> None:
+    """The client may have been interrupted before it stored the last part."""
+    copy, stream = copied(nodes, node := follower(nodes)), b""
+    while data := ask(nodes, "read", SHARD, node.node, copy=copy, offset=len(stream))[0]:
+        stream += data
+    nodes.tick(2)
+    assert stream[:20] == ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)[0][:20]
+
+
 def test_a_copy_does_not_expire_while_it_is_read(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading a large shard takes longer than an idle copy is kept."""
     monkeypatch.setattr(backups, "KEEP_NS", 3 * nodes.settings.raft.tick_ns)

@@ -230,6 +230,25 @@ def test_state_stays_if_the_follower_catches_up_while_it_asks(also: str) -> None
     assert nodes[3].replica().state.is_open
 
 
+def test_snapshot_that_is_being_installed_is_not_discarded_for_a_later_one() -> None:
+    """The responses about the later one arrive between the transfer and the installation."""
+    nodes = filled()
+    outdate(nodes, node := nodes[3])
+    nodes.hold_snapshots = True
+    node.start()
+    nodes.until(lambda: bool(nodes.held_snapshots), "the offer")
+    with pytest.raises(StorageFull):
+        offer(node, SHARD, ahead=1_000, size=STATE_BYTES)
+    limit_disk(node, 3 * STATE_BYTES)
+    nodes.held_snapshots.pop()()
+    while not node.replica().raft.log.restoring:
+        assert node.scheduler.step()
+    while nodes.mail:
+        nodes.deliver_mail()
+    nodes.tick(3)
+    assert nodes.caught_up()
+
+
 def test_state_stays_if_damage_may_have_removed_the_missing_entries() -> None:
     """Then their absence does not prove that the silent third voter has them."""
     nodes = filled()
@@ -243,6 +262,7 @@ def test_state_stays_if_damage_may_have_removed_the_missing_entries() -> None:
     assert nodes[3].replica().machine is not None
 
 
+@pytest.mark.slow
 def test_damaged_state_stays_if_its_log_cannot_continue_the_third_voters_state() -> None:
     """A state that is so far behind is no second copy."""
     nodes = filled()
@@ -289,7 +309,9 @@ def leftovers(node: InProcessNode) -> list[str]:
     return [path for path in node.disk.paths() if "/snapshot-" in path]
 
 
-@pytest.mark.parametrize("free_bytes", [STATE_BYTES // 2, 3 * STATE_BYTES], ids=["discarded", "kept"])
+@pytest.mark.parametrize(
+    "free_bytes", [STATE_BYTES // 2, pytest.param(3 * STATE_BYTES, marks=pytest.mark.slow)], ids=["discarded", "kept"]
+)
 def test_receiver_whose_disk_fills_midway_frees_the_space_and_catches_up_later(free_bytes: int) -> None:
     """It reports the failure, and the sender releases its commit."""
     nodes = filled()

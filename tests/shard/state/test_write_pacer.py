@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import ShardId
+from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.write_gates import PACE_TICKS
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest
@@ -177,6 +177,23 @@ def test_limit_ends_with_the_node_that_has_set_it(nodes: BusyCluster) -> None:
     nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
     assert 0 == nodes.load(PACE_TICKS - 1)
     assert nodes.load(3) >= 2 * CLIENTS
+
+
+def test_limit_of_one_node_does_not_lift_that_of_another(nodes: BusyCluster) -> None:
+    """The sender with the least room decides."""
+    nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
+    nodes.leader.engine.write_pacer.on_limit((nodes.leader.node, {SHARD: ROOM_BYTES}))
+    assert 0 == nodes.load()
+
+
+@pytest.mark.slow
+def test_catalog_is_never_limited(nodes: BusyCluster) -> None:
+    """An operator must be able to change a cluster whose writes wait for a snapshot."""
+    nodes.begin_snapshot()
+    administer(nodes, nodes.leader.administration.change_setting("jobs.bytes-per-second", "1MiB"))
+    nodes.load(2)
+    limited = {replica.shard for node in nodes for _, replica in node.engine.write_pacer._gates}
+    assert (True, False) == (SHARD in limited, CATALOG_SHARD in limited)
 
 
 @pytest.mark.slow
