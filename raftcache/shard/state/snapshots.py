@@ -145,8 +145,8 @@ class SnapshotTransfers:
             replica.raft.report_snapshot(to, False)
             return
         reader = replica.state.open_snapshot()
-        self._outgoing[to] = replica.replica_id, reader
         self._pacer.add_snapshot(replica, reader)
+        self._outgoing[to] = replica.replica_id, reader
         self._env.network.send_snapshot(
             node,
             replica.shard,

@@ -7,7 +7,7 @@ are slowed evenly, and at any load they take about half of the room at most.
 
 Rules of this file:
 - the shard's leader enforces the limit, and may be another node. A limit ends unless it is renewed;
-- a transfer that has stalled limits nothing;
+- a transfer that has stalled limits nothing, and neither does a node that is too full to store any write;
 - a transfer is given up before the disk fills, and much earlier if it has stalled;
 - the catalog's writes are never limited.
 """
@@ -19,7 +19,7 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import usable_bytes
+from raftcache.shard.raft_groups.space_guard import is_disk_starved, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import PaceGate
 from raftcache.shard.rpc.messages import LIMIT_WRITES
@@ -68,6 +68,8 @@ class _PacedStream:
 
     replica: Replica
     stream: CommitStream
+    written_before: int
+    """The state's `written_bytes` when the transfer began."""
     pages: _Allowance = field(default_factory=_Allowance)
     retained_before_stall: int = 0
 
@@ -117,14 +119,20 @@ class WritePacer:
         """The limits in force, by the node that has set them and the leader here."""
 
     def add_snapshot(self, replica: Replica, reader: SnapshotReader) -> None:
-        """Paces writes for a snapshot until `remove`. The pacer may close `reader`."""
-        now = self._env.timers.now
-        self._transfers[reader] = _Transfer(now, now, _Allowance(), [_PacedStream(replica, reader)])
+        """Paces writes for a snapshot until `remove`. The pacer may close `reader`.
+
+        Raises: `StateLost`.
+        """
+        now, paced = self._env.timers.now, _PacedStream(replica, reader, replica.state.written_bytes())
+        self._transfers[reader] = _Transfer(now, now, _Allowance(), [paced])
 
     def add_backup(self, backup: int, replica: Replica, reader: BackupReader) -> None:
-        """Paces writes for one more shard of a backup until `remove`. The pacer may close `reader`."""
-        now = self._env.timers.now
-        self._transfers.setdefault(backup, _Transfer(now, now, None)).streams.append(_PacedStream(replica, reader))
+        """Paces writes for one more shard of a backup until `remove`. The pacer may close `reader`.
+
+        Raises: `StateLost`.
+        """
+        now, paced = self._env.timers.now, _PacedStream(replica, reader, replica.state.written_bytes())
+        self._transfers.setdefault(backup, _Transfer(now, now, None)).streams.append(paced)
 
     def remove(self, transfer: SnapshotReader | int) -> None:
         """Forgets a snapshot or a backup that has ended."""
@@ -177,20 +185,22 @@ class WritePacer:
             room = min(disk_room // 2, max(bytes_max, CATCH_UP_LOG_FACTOR * bytes_max - self._wal.log_bytes))
             transfer.log.update(taken=self._wal.stats.bytes, room=room, progress=progress, stalled=stalled)
             limits += [(replica, transfer.log.left // len(active)) for replica in active]
-        return [] if stalled else limits
+        return [] if stalled or is_disk_starved(self._env) else limits
 
     def _update_pages(
         self, paced: _PacedStream, disk_room: int, sharers: int, *, progress: float, stalled: bool
     ) -> None:
         """Updates the allowance for the pages of one replica, and closes its stream if the room is nearly used up."""
         state, stream = paced.replica.state, paced.stream
-        retained, unflushed = state.state_copies.retained_by(stream), _unflushed_page_bytes(paced.replica)
+        written, unflushed = state.written_bytes() - paced.written_before, _unflushed_page_bytes(paced.replica)
+        # Pages that were deleted, or replaced before the transfer began, have taken none of its room.
+        retained = min(written, state.state_copies.retained_by(stream))
         growth = min(disk_room, state.growth_bytes_max())
         # Large values may not fit into scattered free pages, so these count only while the file could grow instead.
         reusable = min(state.reusable_bytes(), 2 * growth)
         room = min(growth, disk_room // sharers) + reusable
         paced.pages.update(
-            taken=retained + unflushed, room=max(room // 4, room - unflushed), progress=progress, stalled=stalled
+            taken=written + unflushed, room=max(room // 4, room - unflushed), progress=progress, stalled=stalled
         )
         if not stalled:
             paced.retained_before_stall = retained

@@ -121,7 +121,7 @@ class StateStore:
         self._replaced_at_checkpoint = 0
         """The database's `replaced_bytes()` counter when the checkpoint was committed."""
         self._written_at_sync = 0
-        """The value of `_written_bytes` when the last sync of the database began."""
+        """The value of `written_bytes` when the last sync of the database began."""
         self._checkpointing = self._swept = False
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
@@ -249,7 +249,7 @@ class StateStore:
         records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
         self._records, self._retained = records, self._live.retain_commit()
         self._replaced_at_checkpoint = self._live.replaced_bytes()
-        self._written_at_sync = self._written_bytes()
+        self._written_at_sync = self.written_bytes()
         self._remove_other_generations(manifest)
         return records
 
@@ -375,7 +375,7 @@ class StateStore:
 
     def unsynced_bytes(self) -> int:
         """Returns about how many bytes were written to the database since its last sync began. Raises: `StateLost`."""
-        return self._written_bytes() - self._written_at_sync if self._records is not None else 0
+        return self.written_bytes() - self._written_at_sync if self._records is not None else 0
 
     def wants_checkpoint(self) -> bool:
         """Returns whether the database is idle, and needs a checkpoint before it can be closed."""
@@ -393,7 +393,7 @@ class StateStore:
         """Returns whether the database's file has enough unused space to be worth replacing by a snapshot of itself."""
         return self._records is not None and self._live.is_fragmented()
 
-    def _written_bytes(self) -> int:
+    def written_bytes(self) -> int:
         """Returns a counter of the bytes that commits have written: the pages in use, plus those that were replaced."""
         return self._live.space()[0] + self._live.replaced_bytes()
 
@@ -449,7 +449,7 @@ class StateStore:
 
         One large sync would delay the syncs of the log. Raises: `StateLost`.
         """
-        self._written_at_sync = self._written_bytes()
+        self._written_at_sync = self.written_bytes()
         path = self.data_path
         self._tasks.run("state sync", lambda _: self._writer.sync_database(path), on_done)
 
@@ -460,7 +460,7 @@ class StateStore:
         """
         assert self._records is not None, f"{self.directory} has no open state"
         self._live.flush()
-        self._written_at_sync, replaced_bytes = self._written_bytes(), self._live.replaced_bytes()
+        self._written_at_sync, replaced_bytes = self.written_bytes(), self._live.replaced_bytes()
         retained = self._live.retain_commit()
         checkpoint = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
         return self._writer.next_manifest(generation, checkpoint), retained, replaced_bytes

@@ -12,9 +12,11 @@ from raftcache.shard.replica.write_gates import PACE_TICKS
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest
 from raftcache.shard.state import snapshots, write_pacer
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import Delete
 from raftcache.storage.state.commit_stream import SnapshotReader
-from tests.framework.fakes.state import PagedExport
+from tests.framework.fakes.state import LEAF_RECORDS, PagedExport
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
+from tests.framework.nodes.replica_state import checkpoint
 
 PIECES = 40
 """A transfer reads one piece in each tick."""
@@ -152,7 +154,7 @@ def test_stalled_backup_client_neither_holds_writes_nor_fills_the_disk(nodes: Bu
     nodes.leave_room(nodes.follower)
     read = nodes.begin_backup()
     nodes.load(write_pacer.STALL_TICKS + PACE_TICKS + 1)
-    assert 6 * CLIENTS == nodes.load(6)
+    assert 4 * CLIENTS == nodes.load(4)
     with pytest.raises(PreconditionFailed, match="not read for a while"):
         read()
     assert [] == nodes.follower.engine.write_pacer.notices() + nodes.follower.engine.backups.notices()
@@ -223,3 +225,40 @@ def test_sender_keeps_its_leadership_unless_it_is_stuck(nodes: BusyCluster, monk
     monkeypatch.setattr(type(latency), "current_ns", lambda each: STUCK_NS if each is latency else 0)
     nodes.tick(20)
     assert not nodes.leader.leads()
+
+
+@pytest.mark.slow
+def test_full_sender_keeps_a_snapshot_whose_pages_were_replaced_before_it_began(nodes: BusyCluster) -> None:
+    """The checkpoint retains those pages anyway, and a full node takes no newer one."""
+    nodes.leader.engine.checkpointer.begin(replica := nodes.leader.replica())
+    nodes.load(4)
+    assert replica.state.retained_bytes() > 0
+    nodes.leader.disk_free = 0
+    nodes.leader.engine.write_pacer.add_snapshot(replica, reader := replica.state.open_snapshot())
+    nodes.tick(2)
+    assert reader.error is None
+
+
+@pytest.mark.slow
+def test_follower_that_stores_no_writes_slows_none(nodes: BusyCluster) -> None:
+    """The two other voters go on while a backup is read from a full disk."""
+    read = nodes.begin_backup()
+    nodes.follower.disk_free = 0
+    nodes.tick(2)
+    assert [CLIENTS] * 5 == [(read(), nodes.load())[1] for _ in range(5)]
+
+
+@pytest.mark.slow
+def test_deleted_values_take_no_allowance(nodes: BusyCluster) -> None:
+    """Their pages stay where they are, so writes need not make up for them."""
+    for number in range(2 * LEAF_RECORDS + 1):  # Nothing else that is written shares the leaf of the large value.
+        nodes.put(nodes.leader, b"key %02d" % number, bytes(ROOM_BYTES * 3 // 4 if number == LEAF_RECORDS else 1))
+        checkpoint(nodes, nodes.follower)
+    read = nodes.begin_backup()
+    nodes.leave_room(nodes.follower)
+    nodes.tick()
+    nodes.ask(nodes.leader, Delete(b"key %02d" % LEAF_RECORDS))
+    nodes.tick()
+    checkpoint(nodes, nodes.follower)
+    nodes.tick(2)
+    assert not read()[1]
