@@ -402,6 +402,10 @@ class StateMachine:
 
         Call it only between entries, and while `write_back` is idle.
         """
+        self.write_back.begin_flush(self._position(), self.prepare_flush()[1])
+
+    def prepare_flush(self) -> tuple[Memtable, AppliedState]:
+        """Writes the metadata to the memtable, between entries. Returns that and the record that completes a flush."""
         assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
         assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
         records = self._records
@@ -409,7 +413,7 @@ class StateMachine:
         self.ownership.store(records)
         ShardUsage.of(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
-        state = AppliedState(
+        return records, AppliedState(
             applied_index=self.applied_index,
             applied_term=self.applied_term,
             revision=self._keys.revision,
@@ -420,7 +424,6 @@ class StateMachine:
             session_count=len(self._sessions),
             metadata_hash=hash_metadata(records),
         )
-        self.write_back.begin_flush(self._position(), state)
 
     def flush(self) -> None:
         """Stores a consistent state in a single blocking call. The caller then commits the store."""

@@ -410,8 +410,8 @@ def snapshot_never_releases(patch: Patches) -> None:
 
 @_bug("a stream does not retain its commit", "it mixes states, and is taken for damage", "busy senders")
 def stream_retains_nothing(patch: Patches) -> None:
-    def init(self: CommitStream, retained: Any, checkpoint: Any) -> None:
-        original(self, copy.copy(retained), checkpoint)  # Releasing the copy has no effect.
+    def init(self: CommitStream, retained: Any, checkpoint: Any, unflushed: bytes = b"") -> None:
+        original(self, copy.copy(retained), checkpoint, unflushed)  # Releasing the copy has no effect.
         retained.release()
 
     original = patch.set(CommitStream, "__init__", init)

@@ -7,6 +7,7 @@ A *backup copy* is a retained commit of a replica's database. It shares its page
 Rules of this file:
 - a state is retained at once, however late it is read, so the shards of a backup are close in time;
 - the cluster comes first: `WritePacer` gives a copy up before writes fill the disk;
+- on a disk that is too full for a flush, a copy is the last commit and a copy of the memtable;
 - nothing is durable. After a restart, the backup command requests a new copy.
 """
 
@@ -20,6 +21,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import (
     BackupCopyStatus,
@@ -29,6 +31,8 @@ from raftcache.shard.rpc.messages import (
 )
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.write_pacer import WritePacer
+from raftcache.statemachine.machine import StateMachine
+from raftcache.storage.backup.stream import encode_unflushed
 from raftcache.storage.state.commit_stream import BackupReader
 from raftcache.storage.state.store import StateLost
 
@@ -181,18 +185,21 @@ class BackupCopies:
         replica has stopped or lags for too long.
         """
         for (backup, _), held in self._held.items():
-            if self._copying is not None or held.outcome is not None:
+            if held.outcome is not None or (self._copying is not None and not is_disk_starved(self._env)):
                 continue
             replica = held.replica
             if replica.machine is None or not self._registry.has_state(replica):
                 self._fail(held, "its replica here is not running")
-            elif replica.raft.applied >= held.index_min:
+            elif replica.raft.applied < held.index_min:
+                if self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
+                    self._fail(held, "its replica here lags behind the leader")
+            elif self._copying is None and not is_disk_starved(self._env):
                 self._copying = held
                 flush_ns = STUCK_NS + FLUSH_NS_PER_BYTE * replica.machine.write_back.unstored_bytes
                 self._copy_due_ns = self._clock.monotonic_ns() + flush_ns
                 self._flusher.flush(replica, partial(self._on_flushed, backup, held))
-            elif self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
-                self._fail(held, "its replica here lags behind the leader")
+            elif not replica.machine.mid_entry:
+                self._retain(backup, held, replica.machine.applied_index, unflushed=replica.machine)
 
     def _on_flushed(self, backup: int, held: HeldBackupCopy) -> None:
         """Retains the replica's flushed state, if that includes the log up to `held.index_min`."""
@@ -202,17 +209,22 @@ class BackupCopies:
             # The flush has failed, or it belonged to a checkpoint and began too early. The next tick tries again.
             return
         if held.outcome is None and held in self._held.values():
-            try:
-                held.outcome = held.replica.state.state_copies.open_backup()
-            except (StateLost, OSError) as error:
-                # After a `StateLost`, the replica meets the same error at its next step.
-                self._fail(held, str(error))
-            else:
-                held.taken_ns = self._clock.monotonic_ns()
-                self._pacer.add_backup(backup, held.replica, held.outcome)
-                self._env.observer.event("backup_copy_taken", shard=held.replica.shard, index=flushed.index)
+            self._retain(backup, held, flushed.index)
         # Not at once: a checkpoint may share this flush, and needs the state as it is now.
         self._env.scheduler.call_soon(self._begin_next_backup_copy)
+
+    def _retain(self, backup: int, held: HeldBackupCopy, index: int, unflushed: StateMachine | None = None) -> None:
+        """Captures the state at `index`, with the memtable of `unflushed` if that is given."""
+        try:
+            recent = b"" if unflushed is None else encode_unflushed(*unflushed.prepare_flush())
+            held.outcome = held.replica.state.state_copies.open_backup(recent)
+            self._pacer.add_backup(backup, held.replica, held.outcome)
+        except (StateLost, Corruption, OSError) as error:
+            # The replica meets any damage again at its next flush.
+            self._fail(held, str(error))
+        else:
+            held.taken_ns = self._clock.monotonic_ns()
+            self._env.observer.event("backup_copy_taken", shard=held.replica.shard, index=index)
 
     def _fail(self, held: HeldBackupCopy, reason: str) -> RaftCacheError:
         """Marks a copy as failed, and releases its state. Returns the error that requests for it will get."""

@@ -17,6 +17,7 @@ import json
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
+from heapq import merge
 from itertools import accumulate, pairwise
 from operator import add, itemgetter
 
@@ -24,7 +25,8 @@ import zstandard
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
-from raftcache.formats import JsonFormat
+from raftcache.formats import Format, JsonFormat
+from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
@@ -72,9 +74,9 @@ class BackupShardHeader:
         return any(lo <= slot < hi for lo, hi in self.ranges)
 
     @staticmethod
-    def of(records: Records) -> "BackupShardHeader":
+    def of(records: Records, state: AppliedState) -> "BackupShardHeader":
         """Builds the header from the metadata in a shard's `records`. Raises: `Corruption`, `UnsupportedVersion`."""
-        state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
+        ownership, inventory = SlotOwnership.load(records), ShardUsage.load(records)
         state.check_metadata(records)
         namespaces = NamespaceTable({})
         namespaces.load(records)
@@ -93,6 +95,9 @@ class BackupShardHeader:
 
 
 _HEADER = JsonFormat("the header of a shard's backup", BackupShardHeader, Corruption)
+_UNFLUSHED: Format[tuple[bytes, dict[bytes, bytes | None]]] = Format(
+    "the unflushed part of a backup", tuple[bytes, dict[bytes, bytes | None]]
+)
 
 
 @dataclass(slots=True)
@@ -127,8 +132,14 @@ class BackupBlock:
             raise Corruption(f"a block cannot be decompressed: {error}") from error
 
 
-def pack(records: Records) -> Iterator[bytes]:
-    """Yields the blocks of a shard's backup stream.
+def encode_unflushed(memtable: Memtable, state: AppliedState) -> bytes:
+    """Returns what `pack` needs beside the stored records, if a state cannot be flushed. Raises: `Corruption`."""
+    head = _HEADER.encode(BackupShardHeader.of(memtable, state))
+    return _UNFLUSHED.encode((head, memtable.frozen | memtable.active))
+
+
+def pack(records: Records, unflushed: bytes = b"") -> Iterator[bytes]:
+    """Yields the blocks of a shard's backup stream. `unflushed` comes from `encode_unflushed`.
 
     Raises: `Corruption` if the state is damaged. The end block is then never yielded.
     """
@@ -138,19 +149,26 @@ def pack(records: Records) -> Iterator[bytes]:
         frame = compress(plain)
         return _BLOCK.pack(len(frame), len(plain), count) + frame
 
-    head = BackupShardHeader.of(records)
+    items: Iterable[tuple[bytes, bytes]] = records.scan(TABLE_DATA, table_end(TABLE_DATA))
+    if unflushed:
+        encoded, recent = _UNFLUSHED.decode(unflushed)
+        head = _HEADER.decode(encoded)
+        written = sorted((key, record) for key, record in recent.items() if record and key.startswith(TABLE_DATA))
+        items = merge(written, (item for item in items if item[0] not in recent))
+    else:
+        head = BackupShardHeader.of(records, AppliedState.load(records))
     yield block(json.dumps(asdict(head)).encode(), 0)
-    for keys, values in verify_records(head, _columns_of(records)):
+    for keys, values in verify_records(head, _columns_of(items)):
         lengths = struct.pack(f">{len(values)}I", *map(len, values))
         key_lengths = struct.pack(f">{len(keys)}H", *map(len, keys))
         yield block(b"".join([key_lengths, *keys, lengths, *values]), len(keys))
     yield END
 
 
-def _columns_of(records: Records) -> Iterator[Columns]:
-    """Yields all records of the data table, in batches of about `BLOCK_BYTES`."""
+def _columns_of(items: Iterable[tuple[bytes, bytes]]) -> Iterator[Columns]:
+    """Yields the keys and records of `items` in batches of about `BLOCK_BYTES`."""
     keys, values, size = [], [], 0
-    for key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
+    for key, record in items:
         keys.append(key)
         values.append(record)
         size += len(record)

@@ -33,14 +33,14 @@ ERROR_BYTES_MAX = 500
 class ChildProcess:
     """The parent's handle on a child process, which sends its results through a pipe, the *channel*."""
 
-    def __init__(self, module: str, *arguments: str, nice: int = NICE) -> None:
+    def __init__(self, module: str, *arguments: str, nice: int = NICE, stdin: int = subprocess.DEVNULL) -> None:
         """Starts `module`, which must call `open_channel`. Raises: `OSError`."""
         self._channel, theirs = os.pipe()
         try:
             self._process = subprocess.Popen(
                 # -P: the directory in which the node was started must not decide which code runs.
                 [sys.executable, "-P", "-m", module, *arguments],
-                stdin=subprocess.DEVNULL,
+                stdin=stdin,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
                 pass_fds=[theirs],

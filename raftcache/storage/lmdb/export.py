@@ -3,6 +3,7 @@
 The child does all reading, so cold pages, damaged pages and a disk that hangs affect neither the event loop nor the GIL.
 """
 
+import os
 import threading
 
 from raftcache.errors import Corruption
@@ -21,10 +22,11 @@ READ_BYTES = 256 << 10
 class LmdbExport:
     """The `CommitExport` of production. Its child process starts at the first `read`."""
 
-    def __init__(self, path: str, root: bytes, backup_offset: int | None) -> None:
+    def __init__(self, path: str, root: bytes, backup_offset: int | None, unflushed: bytes) -> None:
         self._path = path
         self._root = root
         self._backup_offset = backup_offset
+        self._unflushed = unflushed
         self._child: ChildProcess | None = None
         self._frames = bytearray()
         self._closed = False
@@ -46,7 +48,7 @@ class LmdbExport:
             if kind == DAMAGED:
                 raise Corruption(f"{self._path} is damaged: {data.decode(errors='replace')}")
             if kind == INTACT:
-                piece.verified = unseal(data, Checkpoint)
+                piece.is_last, piece.verified = True, unseal(data, Checkpoint) if data else None
             else:
                 parts.append(data)
         piece.data = b"".join(parts)
@@ -56,11 +58,15 @@ class LmdbExport:
         """Appends the next bytes to `_frames`. A caller that may wait needs no child process for a small commit."""
         if self._child is None:
             if timeout_ms and MetaPage(self._root).is_small:
-                export_commit.export(self._path, self._root, self._backup_offset, self._frames.extend)
+                export_commit.export(self._path, self._root, self._backup_offset, self._frames.extend, self._unflushed)
                 return
             offset = "" if self._backup_offset is None else str(self._backup_offset)
-            # Writes may wait for the export, so it must not yield the CPU to them.
-            self._child = ChildProcess(export_commit.__name__, self._path, self._root.hex(), offset, nice=0)
+            arguments = self._path, self._root.hex(), offset
+            with open(os.memfd_create("unflushed"), "w+b") as stdin:
+                stdin.write(self._unflushed)
+                stdin.seek(0)
+                # Writes may wait for the export, so it must not yield the CPU to them.
+                self._child = ChildProcess(export_commit.__name__, *arguments, nice=0, stdin=stdin.fileno())
         self._frames += self._child.read(READ_BYTES, timeout_ms=timeout_ms)
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """The child process that verifies one commit of an LMDB file, and turns it into a compact copy or a backup stream.
 
 Its arguments are the file, the commit's meta page in hexadecimal and, for a backup stream, the offset to begin at. It
-writes frames to its channel, and blocks while that is full, so the reader sets the pace.
+writes frames to its channel, and blocks while that is full, so the reader sets the pace. Its standard input is
+the argument `unflushed` of `pack`.
 """
 
 import struct
@@ -21,11 +22,13 @@ from raftcache.storage.state.manifest import Checkpoint
 FRAME = struct.Struct("<BII")
 """The header of a frame: its kind, the bytes that follow, and the bytes of the commit that were read for it."""
 DATA, INTACT, DAMAGED = range(3)
-"""The kinds of frame. The last frame is `INTACT` with the commit's `Checkpoint`, or `DAMAGED` with a description."""
+"""The kinds of frame. The last frame is `INTACT` with a copy's `Checkpoint`, or `DAMAGED` with a description."""
 FRAME_BYTES_MAX = 64 << 10
 
 
-def export(path: str, root: bytes, backup_offset: int | None, write: Callable[[bytes], object]) -> None:
+def export(
+    path: str, root: bytes, backup_offset: int | None, write: Callable[[bytes], object], unflushed: bytes = b""
+) -> None:
     """Passes the frames of `RetainedCommit.export` for the commit `root` to `write`. Raises: `OSError`."""
 
     def send(data: bytes, read_bytes: int, kind: int = DATA) -> None:
@@ -42,11 +45,12 @@ def export(path: str, root: bytes, backup_offset: int | None, write: Callable[[b
                 reader.on_page = copy.add
                 require_intact(reader)
                 copy.flush()
+                send(seal(Checkpoint.of(reader, format=FORMAT, root=root)), 0, INTACT)
             else:
-                for block in blocks_of(pack(reader)):
+                for block in blocks_of(pack(reader, unflushed)):
                     send(block.data[backup_offset:], block.plain_bytes)
                     backup_offset = max(0, backup_offset - len(block.data))
-            send(seal(Checkpoint.of(reader, format=FORMAT, root=root)), 0, INTACT)
+                send(b"", 0, INTACT)
     except Corruption as damage:
         send(damage.message.encode(errors="replace"), 0, DAMAGED)
 
@@ -59,7 +63,7 @@ def main(path: str, root: str, backup_offset: str = "") -> None:
             channel.write(frames)
             channel.flush()
 
-        export(path, bytes.fromhex(root), int(backup_offset) if backup_offset else None, write)
+        export(path, bytes.fromhex(root), int(backup_offset) if backup_offset else None, write, sys.stdin.buffer.read())
 
 
 if __name__ == "__main__":

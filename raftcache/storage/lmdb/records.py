@@ -536,8 +536,8 @@ class LmdbRetainedCommit:
     def copy_bytes(self) -> int:
         return MetaPage(self.root).compacted().file_bytes
 
-    def export(self, backup_offset: int | None) -> LmdbExport:
-        return LmdbExport(os.path.abspath(self._owner.directory / DATA_FILE), self.root, backup_offset)
+    def export(self, backup_offset: int | None, unflushed: bytes) -> LmdbExport:
+        return LmdbExport(os.path.abspath(self._owner.directory / DATA_FILE), self.root, backup_offset, unflushed)
 
 
 def _choose_map_bytes(config: LmdbConfig, file_bytes: int) -> int:

@@ -22,7 +22,7 @@ STUCK_MS = 30_000
 class CommitStream:
     """Holds one reference to a retained commit, and tracks how much of it was read."""
 
-    def __init__(self, retained: RetainedCommit, checkpoint: Checkpoint | None) -> None:
+    def __init__(self, retained: RetainedCommit, checkpoint: Checkpoint | None, unflushed: bytes = b"") -> None:
         """`checkpoint` is the state that a snapshot must hold, or None for a backup."""
         self.state_bytes = retained.copy_bytes()
         """The size of the commit's pages."""
@@ -35,7 +35,7 @@ class CommitStream:
         self.is_open = True
         self._retained = retained
         self._expected = checkpoint
-        self._export = retained.export(0 if checkpoint is None else None)
+        self._export = retained.export(0 if checkpoint is None else None, unflushed)
 
     def close(self, reason: str = "the replica's state was closed or replaced") -> None:
         """Releases the commit, on the event loop. Further reads from the commit fail with `reason`."""
@@ -58,7 +58,7 @@ class CommitStream:
                 piece = self._export.read(timeout_ms)
                 if piece.verified is not None and self._expected is not None:
                     self._expected.check_same_state(piece.verified)
-                data, self.is_complete = piece.data, piece.verified is not None
+                data, self.is_complete = piece.data, piece.is_last
                 self.read_bytes += piece.read_bytes
             except RaftCacheError as error:
                 self._fail(error)
@@ -98,8 +98,9 @@ class SnapshotReader(CommitStream):
 class BackupReader(CommitStream):
     """Reads a commit as a backup stream, on the event loop and without waiting."""
 
-    def __init__(self, retained: RetainedCommit) -> None:
-        super().__init__(retained, None)
+    def __init__(self, retained: RetainedCommit, unflushed: bytes) -> None:
+        super().__init__(retained, None, unflushed)
+        self._unflushed = unflushed
         self._offset = 0
         """The offset of the next byte that the export delivers."""
         self._last = b""
@@ -115,7 +116,7 @@ class BackupReader(CommitStream):
             if not self.is_open:
                 raise self.error or Unavailable("the state is no longer retained")
             self._export.close()
-            self._export, self.is_complete = self._retained.export(offset), False
+            self._export, self.is_complete = self._retained.export(offset, self._unflushed), False
         self._last = self._read(0)
         self._offset = offset + len(self._last)
         return self._last

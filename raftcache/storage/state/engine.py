@@ -36,7 +36,8 @@ class ExportPiece:
     read_bytes: int = 0
     """About how many bytes of the commit were read for this piece."""
     verified: Checkpoint | None = None
-    """In the last piece, the state that the commit was found to hold."""
+    """In the last piece of a database file, the state that the commit was found to hold."""
+    is_last: bool = False
 
 
 class CommitExport(Protocol):
@@ -70,8 +71,8 @@ class RetainedCommit(Protocol):
         """Returns the exact size of a database file that holds only this commit."""
         ...
 
-    def export(self, backup_offset: int | None) -> CommitExport:
-        """Exports the commit as a backup stream from `backup_offset` on or, if that is None, as a database file."""
+    def export(self, backup_offset: int | None, unflushed: bytes) -> CommitExport:
+        """Exports `pack(commit, unflushed)` from `backup_offset` on or, if that is None, a database file."""
         ...
 
 

@@ -86,14 +86,16 @@ class StateCopies:
         self._streams[reader] = replaced_bytes
         return reader
 
-    def open_backup(self) -> BackupReader:
+    def open_backup(self, unflushed: bytes = b"") -> BackupReader:
         """Commits the state, which must have been flushed just now, and retains it until the result is closed.
+        With the result of `encode_unflushed`, it retains the last commit instead, and writes nothing.
 
         Raises: `StateLost`, `OSError`.
         """
-        self._live.flush()
+        if not unflushed:
+            self._live.flush()
         replaced_bytes = self._live.replaced_bytes()
-        reader = BackupReader(self._live.retain_commit())
+        reader = BackupReader(self._live.retain_commit(), unflushed)
         self._streams[reader] = replaced_bytes
         return reader
 

@@ -300,8 +300,8 @@ class PagedRetainedCommit:
     def copy_bytes(self) -> int:
         return self._copy_bytes
 
-    def export(self, backup_offset: int | None) -> "PagedExport":
-        return PagedExport(self._database.file, self, backup_offset)
+    def export(self, backup_offset: int | None, unflushed: bytes) -> "PagedExport":
+        return PagedExport(self._database.file, self, backup_offset, unflushed)
 
 
 class PagedExport:
@@ -312,8 +312,12 @@ class PagedExport:
 
     pieces = 2
 
-    def __init__(self, file: DiskFile, commit: PagedRetainedCommit, backup_offset: int | None) -> None:
+    def __init__(
+        self, file: DiskFile, commit: PagedRetainedCommit, backup_offset: int | None, unflushed: bytes
+    ) -> None:
         self._file, self._commit, self._backup_offset = file, commit, backup_offset
+        self._unflushed = unflushed
+        self._verified: Checkpoint | None = None
         self._stream = b""
         self._count = 0
 
@@ -327,14 +331,17 @@ class PagedExport:
                 self._begin(leaves)
         lo, hi = (len(self._stream) * count // self.pieces for count in (self._count - 1, self._count))
         verified = self._verified if self._count == self.pieces else None
-        return ExportPiece(self._stream[lo:hi], self._commit.copy_bytes() // self.pieces, verified)
+        return ExportPiece(
+            self._stream[lo:hi], self._commit.copy_bytes() // self.pieces, verified, self._count == self.pieces
+        )
 
     def _begin(self, leaves: list[bytes]) -> None:
         records = MemoryRecords({key: value for leaf in leaves for key, value in marshal.loads(leaf).items()})
-        require_intact(records)
-        self._verified = Checkpoint.of(records, format=FORMAT, root=self._commit.root)
+        if not self._unflushed:
+            require_intact(records)
+            self._verified = Checkpoint.of(records, format=FORMAT, root=self._commit.root)
         if self._backup_offset is not None:
-            self._stream = b"".join(pack(records))[self._backup_offset :]
+            self._stream = b"".join(pack(records, self._unflushed))[self._backup_offset :]
             return
         parts, extents, first = [], [], 1
         for leaf in leaves:

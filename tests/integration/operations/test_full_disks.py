@@ -128,3 +128,13 @@ def test_full_cluster_moves_to_larger_disks(tmp_path: Path, to_the_last_byte: bo
         wait_until(lambda: put(cluster, written, len(written)), "a write")
         wait_until(lambda: cluster.info().healthy, "a healthy cluster")
         assert_kept(cluster, written)
+
+
+def test_cluster_without_a_free_byte_is_saved(tmp_path: Path) -> None:
+    """Another program fills all disks while the last writes are only in the logs and the memtables."""
+    with on_small_disks(tmp_path) as (cluster, _):
+        written = fill(cluster, 0.05)
+        for node in cluster.nodes:
+            leave_free(node, 0)
+        wait_until(lambda: codes(cluster).count("disk_full") == 3, "all disks to be full")
+        assert f"{len(written)} records" in operate(cluster, "backup", "save", str(tmp_path / "saved"))

@@ -16,6 +16,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.statemachine.operations.internal.restore import SavedKey
+from raftcache.storage.backup.stream import END, blocks_of
 from raftcache.storage.state.engine import ExportPiece
 from tests.framework.fakes.state import PagedExport
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
@@ -159,6 +160,28 @@ def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
     with pytest.raises(PreconditionFailed, match="nearly full"):
         ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
     assert ask(nodes, "read", SHARD, node.node, copy=newer, offset=0, backup=BACKUP + 1)[0]
+
+
+@pytest.mark.parametrize("during_the_flush", [False, True])
+def test_a_disk_too_full_for_a_flush_is_saved(during_the_flush: bool) -> None:
+    """The backup has the writes and deletes that are only in the memtable."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    for key in (b"b", b"c", b"d"):
+        nodes.put(node, key, b"old")
+    node.engine.checkpointer.begin(node.replica())
+    nodes.tick()
+    for write in (Put(b"a", b"new"), Delete(b"b"), Put(b"d", b"new")):
+        nodes.ask(node, write)
+    if during_the_flush:
+        node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+    node.disk_free = 0
+    copy, stream = copied(nodes, node), b""
+    while not stream.endswith(END):
+        nodes.tick()
+        stream += ask(nodes, "read", SHARD, node.node, copy=copy, offset=len(stream))[0]
+    saved = zip(*list(blocks_of([stream]))[1].columns(), strict=True)
+    assert [(b"a", True), (b"c", False), (b"d", True)] == [(key[-1:], b"new" in record) for key, record in saved]
 
 
 def test_damage_that_a_backup_finds_is_repaired(nodes: InProcessCluster) -> None:

@@ -252,8 +252,11 @@ def test_follower_that_stores_no_writes_slows_none(nodes: BusyCluster) -> None:
 def test_deleted_values_take_no_allowance(nodes: BusyCluster) -> None:
     """Their pages stay where they are, so writes need not make up for them."""
     for number in range(2 * LEAF_RECORDS + 1):  # Nothing else that is written shares the leaf of the large value.
-        nodes.put(nodes.leader, b"key %02d" % number, bytes(ROOM_BYTES * 3 // 4 if number == LEAF_RECORDS else 1))
-        checkpoint(nodes, nodes.follower)
+        nodes.put(
+            nodes.leader, b"key %02d" % number, bytes(ROOM_BYTES * 3 // 4 if number == LEAF_RECORDS else 1), run=False
+        )
+    nodes.tick(3)
+    checkpoint(nodes, nodes.follower)
     read = nodes.begin_backup()
     nodes.leave_room(nodes.follower)
     nodes.tick()

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import Corruption, Unavailable
-from raftcache.storage.backup.stream import END, pack
+from raftcache.storage.backup.stream import END, encode_unflushed, pack
 from raftcache.storage.fs.background import POLL_MS
 from raftcache.storage.lmdb.export_commit import DAMAGED, DATA, FRAME, export
 from raftcache.storage.lmdb.pages import CommitReader
@@ -63,6 +63,20 @@ def test_backup_is_read_from_any_offset_whatever_is_written_meanwhile(home: Home
     assert first == reader.read(0)
     assert expected == first + rest_of(reader, len(first))
     assert expected[700_000:] == rest_of(reader, 700_000)
+
+
+def test_backup_of_a_half_written_memtable_equals_that_of_the_flushed_state(home: Home) -> None:
+    """The child process gets the rest of the memtable from its parent."""
+    replica = filled(home)
+    replica.put_many(dict.fromkeys(list(VALUES)[::3], b"frozen"))
+    replica.machine.write_back.begin_storing()
+    replica.machine.write_back.store_some()
+    replica.store.flush()
+    replica.put_many(dict.fromkeys([*list(VALUES)[::5], b"new"], b"active"))
+    reader = replica.store.state_copies.open_backup(encode_unflushed(*replica.machine.prepare_flush()))
+    replica.checkpoint()
+    expected = b"".join(pack(replica.records))
+    assert (expected, expected[100:]) == (rest_of(reader, 0), rest_of(reader, 100))
 
 
 def test_the_reader_of_a_damaged_copy_is_told_why(home: Home) -> None:
