@@ -131,6 +131,13 @@ def test_a_terminal_is_asked(
     assert (code, code == ExitCode.OK) == (result.exit_code, changes(admin))
 
 
+def test_a_cache_that_fills_its_nodes_is_not_converted(run: Run, admin: FakeAdmin, pages: admin_pb2.Namespace) -> None:
+    """The copy would evict the keys of the original, and the conversion would then fail."""
+    pages.limited_by.append("disk of n1")
+    refused = run("namespace", "convert", "pages", "--pinned", "--timeout", "2s")
+    assert (ExitCode.PRECONDITION, True, 0) == (refused.exit_code, "disk of n1" in refused.stderr, changes(admin))
+
+
 def test_a_question_that_nobody_sees_is_not_asked(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """A script that captures the output still passes its terminal on as standard input."""
     monkeypatch.setattr(options, "has_terminal", lambda: True)

@@ -3,7 +3,8 @@
     note NAME's version ──► copy NAME into NAME.converting-ID ──► rename both at once, if NAME still has that version
 
 Rules of this file:
-- The keys of NAME are only read, and stay under NAME.old. So no failure and no interruption loses a key.
+- The keys of NAME are only read, and stay under NAME.old. So no failure and no interruption loses a key. A cache
+  may still evict keys to make room for its copy.
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
 """
 
@@ -42,6 +43,10 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
         if len(old) > NAMESPACE_NAME_BYTES_MAX:
             raise CliError(f"the original would become {old}, which is too long a name", code=ExitCode.USAGE)
+        make_room = f"add space, or shrink it to under half with `raftcache namespace set {name} --max-bytes SIZE`"
+        if original.limited_by:
+            message = f"a copy of {name} would evict its keys, for lack of space: {', '.join(original.limited_by)}"
+            raise CliError(message, code=ExitCode.PRECONDITION, hint=make_room)
         temporary = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
         try:
             note(f"copying the keys into {temporary}")
@@ -58,7 +63,10 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             admin.restart_deadline()
             done = admin.send(request).description
         except (CliError, RaftCacheError, KeyboardInterrupt):
-            note(f"namespace {name} has all its keys; `raftcache namespace list` shows its kind")
+            kept = "all its keys"
+            if original.settings.eviction != admin_pb2.EVICTION_NONE:
+                kept += f", unless it has evicted some to make room for the copy (then {make_room})"
+            note(f"namespace {name} has {kept}; `raftcache namespace list` shows its kind")
             drop_temporary_namespace(admin, temporary)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
