@@ -24,6 +24,8 @@ class NodeFacts:
     disk_free_bytes: int
     sync_ms: float = 0.0
     """How long a write with fsync takes, in milliseconds; 0 if it was not measured."""
+    disk_accepts_writes: bool = False
+    """Whether the node runs, and has disk space for writes. Free pages in its databases count too."""
     data_bytes: int = 0
     """The size of the records of all replicas."""
     read_wait_percent: int = 0

@@ -51,7 +51,7 @@ def _format_groups(groups: Iterable[list[admin_pb2.Finding]], names: dict[int, s
 def _format_group(alike: list[admin_pb2.Finding], names: dict[int, str]) -> str:
     """Formats a group of findings as one entry, with the earliest start time."""
     first, *more = alike
-    nodes = [names[each.node] for each in more if each.node != first.node]
+    nodes = sorted(names[each.node] for each in more if each.node != first.node)
     others = f"likewise {join_names(nodes)}" if nodes else f"and {plural(len(more), 'more shard')}"
     lines = [wrap(first.text + (f" ({others})" if more else ""), prefix="  ")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):

@@ -129,10 +129,16 @@ def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
 def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
     """Checks a node's free disk space, file system and fsync latency."""
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
-    if free < max(2 * floor, facts.disk_bytes // 10):
+    if free < floor and facts.disk_accepts_writes:
+        text = f"{free // MIB:,} MiB are free; writes go on only while the databases have free pages"
+        yield CheckResult("disk", WARNING, text, "free some space; see `raftcache help disk-full`")
+    elif free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
         yield CheckResult(
-            "disk", FAILURE if free < floor else WARNING, text, "free some space; see `raftcache help disk-full`"
+            "disk",
+            FAILURE if free < floor else WARNING,
+            text,
+            "free some space, or let caches evict; see `raftcache help disk-full`",
         )
     if why := UNFIT_FILE_SYSTEMS.get(facts.file_system):
         text = f"the data is on {facts.file_system}, {why}"

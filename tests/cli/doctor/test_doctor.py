@@ -42,6 +42,7 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
     [
         ({"disk_free_bytes": 5 << 30}, "disk", WARNING),
         ({"disk_free_bytes": 1 << 20}, "disk", FAILURE),
+        ({"disk_free_bytes": 200 << 20, "disk_accepts_writes": True}, "disk", WARNING),
         ({"file_system": "tmpfs"}, "disk", WARNING),
         ({"read_wait_percent": 90, "data_bytes": 1 << 40}, "disk", WARNING),
         ({"loop_faults_per_second": 500}, "disk", WARNING),
