@@ -53,7 +53,7 @@ class MemoryMonitor:
         machine = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
         self._bytes_max = min(bytes_max or machine, machine)
         self._clock = clock
-        self._statm = process / "statm"
+        self._statm, self._meminfo = process / "statm", process.parent / "meminfo"
         self._texts: dict[Path, str] = {}
         self._cgroups = list(cgroups(process, "memory"))
         self._read_cgroups()
@@ -88,6 +88,9 @@ class MemoryMonitor:
     def own_bytes(self) -> int:
         """Returns the resident memory of this process, without file-backed pages."""
         pages = self._read(self._statm).split()
+        # gVisor reports no file-backed pages, so LMDB's map would count. Its meminfo covers only the sandbox.
+        if pages[2:3] == ["0"] and (anonymous := self._read(self._meminfo).partition("AnonPages:")[2]):
+            return min(int(pages[1]) * mmap.PAGESIZE, int(anonymous.split()[0]) << 10)
         return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE if pages else 0  # resident, but for files
 
     def _read_cgroups(self) -> None:

@@ -69,6 +69,14 @@ def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: st
     assert 50 * MIB == memory.free_bytes()
 
 
+def test_mapped_files_do_not_count_under_gvisor(tmp_path: Path) -> None:
+    """Its statm has no count of file-backed pages, and its cgroups have no memory.stat."""
+    files = process(tmp_path / "self", *LAYOUTS["1, container"])
+    (files / "statm").write_text(f"9999999 {1000 * MIB // mmap.PAGESIZE} 0 0 0 0 0\n")
+    (tmp_path / "meminfo").write_text("Cached:   921600 kB\nAnonPages:   102400 kB\nMapped:   921600 kB\n")
+    assert 200 * MIB == MemoryMonitor(0, ManualClock(), files).free_bytes()
+
+
 def test_files_that_are_missing_set_no_limit(tmp_path: Path) -> None:
     """Missing cgroup files, as in a sandbox, mean that there is no limit."""
     assert 256 * MIB == MemoryMonitor(256 * MIB, ManualClock(), tmp_path).free_bytes()
