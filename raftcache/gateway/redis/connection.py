@@ -24,7 +24,8 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, SMALL_CALL_BYTES, ClientListener
+from raftcache.gateway.redis.backpressure import RECEIVING_BYTES, InputPermits
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
@@ -35,6 +36,8 @@ from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
+PERMIT_NS: Final[int] = NS_PER_SECOND
+"""How long a client may take to send a command while others wait for its permit (`backpressure`)."""
 TURN_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
@@ -84,6 +87,10 @@ class RedisConnection(ClientSocket):
         self._tls = False
         self._parser = RespParser()
         self._turn_requested = False
+        self._wants_permit = False
+        """Whether the connection has a permit or waits for one."""
+        self._is_stalled = False
+        """Whether no input has arrived since a permit ran out."""
         self._reading = True
         self._writable = True
         self._draining_since_ns = 0
@@ -134,11 +141,13 @@ class RedisConnection(ClientSocket):
         if not self._quitting:
             self._parser.feed(data)
             self.request_turn()
-            if self._sign_in_deadline_ns and self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
+            self._is_stalled = False
+            if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
                 # In a flood, its turn may be many iterations away.
-                self._reading = False
-                self._transport.pause_reading()
                 self._report_memory()
+                if self._sign_in_deadline_ns or self._needs_permit():
+                    self._reading = False
+                    self._transport.pause_reading()
         elif self._closed_ns:
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
 
@@ -194,6 +203,7 @@ class RedisConnection(ClientSocket):
         if not self.lost:
             self._parser, self._quitting, self.lost = RespParser(), True, True
             self._listener.unregister(self)
+            self._release_permit()
             self.client.access.abandon_sign_in()
 
     # --- The turn -----------------------------------------------------------------------------------------------------
@@ -210,8 +220,9 @@ class RedisConnection(ClientSocket):
         """Starts received commands, writes ready replies, applies flow control, and closes the socket when due."""
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
+        waits = self._waits_for_permit(now_ns)
         try:
-            starved = self._start_commands(now_ns)
+            starved = not waits and self._start_commands(now_ns)
         finally:
             client.slot_queues.release()
         releases = bool(client.withheld) and client.access.is_current()
@@ -235,10 +246,12 @@ class RedisConnection(ClientSocket):
         if replies and not gone and not self._closed_ns:
             transport.write(replies)
             self._env.stats.output_bytes += len(replies)
-        if not starved and self._writable and client.is_ready():
+        if not (starved or waits) and self._writable and client.is_ready():
             self.request_turn()
-        reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
-        reading = reading or client.blocking is not None
+        reading = starved or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
+        if self._wants_permit:
+            reading = not waits and self._keep_permit(now_ns, starved=starved, has_replied=bool(replies))
+        reading = reading or not self._writable or client.blocking is not None
         if self._sign_in_deadline_ns:
             reading = starved or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
             self._unauthenticated_reply_bytes += len(replies)
@@ -251,6 +264,44 @@ class RedisConnection(ClientSocket):
         self._report_memory()
         if starved and (self._eof_received or self._quitting or self._is_drained()) and client.is_idle():
             self._close(now_ns)
+
+    def _needs_permit(self) -> bool:
+        """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
+        return (
+            self._listener.limiter.held_bytes >= self._scheduler.permits.bytes_max
+            and self._parser.held_bytes() + self.client.transaction.held_bytes > SMALL_CALL_BYTES
+            and self._writable
+            and self.client.blocking is None
+            and not (self._is_stalled or self._quitting or self.hung_up or self._sign_in_deadline_ns)
+        )
+
+    def _waits_for_permit(self, now_ns: int) -> bool:
+        """Requests or releases a permit as needed, and returns whether the connection must wait for one."""
+        if self._needs_permit():
+            self._wants_permit = True
+            if not self._scheduler.permits.request(self):
+                return True
+            self.permit_ends_ns = self.permit_ends_ns or now_ns + PERMIT_NS
+        elif self._wants_permit and not (self.permit_ends_ns and self.client.blocking is None):
+            self._release_permit()
+        return False
+
+    def _keep_permit(self, now_ns: int, *, starved: bool, has_replied: bool) -> bool:
+        """Passes the permit on once its commands have ended or fail to arrive. Returns whether to read more input."""
+        client = self.client
+        is_idle, is_done = client.is_idle(), has_replied and not client.transaction.open
+        if is_idle and (is_done or now_ns >= self.permit_ends_ns or not self._needs_permit()):
+            self._is_stalled = starved and not has_replied
+            self._release_permit()
+            self.request_turn()
+            return False
+        self._report_memory()
+        self._scheduler.permits.reserve(self, self.held_bytes + (RECEIVING_BYTES if is_idle else 0))
+        return starved and is_idle
+
+    def _release_permit(self) -> None:
+        self._wants_permit, self.permit_ends_ns = False, 0
+        self._scheduler.permits.release(self)
 
     def _is_drained(self) -> bool:
         """Returns whether a requested graceful close may happen now. It returns False while a WATCH is active, because
@@ -313,8 +364,12 @@ class RedisConnection(ClientSocket):
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
         self._unsent_bytes = self.buffered_bytes()
-        held = self._unsent_bytes + self._parser.held_bytes()
-        held += self.client.held_bytes + self.client.transaction.held_bytes
+        held = self._parser.held_bytes()
+        if held > SMALL_CALL_BYTES and not (self._sign_in_deadline_ns or self.hung_up):
+            # Backpressure begins only after one read. That counts a quarter, since the limit allows for the copies that
+            # a running command needs.
+            held -= min(held, READ_AHEAD_BYTES_MAX) * 3 // 4
+        held += self._unsent_bytes + self.client.held_bytes + self.client.transaction.held_bytes
         self._listener.limiter.charge(held - self.held_bytes)
         self.held_bytes = held
 
@@ -400,6 +455,7 @@ class ConnectionScheduler:
         """The time that all connections together may use in one event-loop iteration."""
         self.ready: list[RedisConnection] = []
         """The connections that wait for their turn, in the order in which they are served."""
+        self.permits: InputPermits = InputPermits(env.limiter.limits.in_flight_bytes_max // 4)
         self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:

@@ -219,7 +219,7 @@ class RedisClient(ClientState):
         limiter = self.env.limiter
         if self._running_count and (
             limiter.in_flight >= self._throttle_calls
-            or limiter.held_bytes >= self._throttle_bytes
+            or (limiter.held_bytes >= self._throttle_bytes and not self.connection.permit_ends_ns)
             or self.held_bytes > PIPELINE_BYTES_MAX
         ):
             return False

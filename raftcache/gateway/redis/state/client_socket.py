@@ -24,6 +24,8 @@ class ClientSocket(asyncio.Protocol):
         self.active_ns = now_ns
         """The monotonic time of the client's last command or, while the connection closes, of its last input."""
         self.held_bytes = 0
+        self.permit_ends_ns = 0
+        """When the connection loses its permit (`backpressure`) unless its commands are running, or 0 if it has none."""
         self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
         self.hung_up = False

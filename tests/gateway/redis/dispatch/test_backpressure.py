@@ -1,0 +1,91 @@
+"""Clients that together send more than the memory for requests are slowed down, and stay connected."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.gateway.listener import ClientListener
+from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, packed
+
+pytestmark = pytest.mark.slow
+
+LIMIT_BYTES = 16 << 20
+READ_BYTES = 256_000
+LARGE = [b"SET", b"k", bytes(1_000_000)]
+MEDIUM = [b"SET", b"k", bytes(50_000)]
+
+
+class Sender(Wire):
+    """A client whose bytes arrive only while its connection reads them."""
+
+    unsent = b""
+    is_read = True
+
+    def pause_reading(self) -> None:
+        self.is_read = False
+
+    def resume_reading(self) -> None:
+        self.is_read = True
+
+
+def connect(servers: RedisServers, data: bytes) -> Sender:
+    server = servers.by_node[servers.nodes[1]]
+    limiter = server.env.limiter
+    limiter.limits = replace(limiter.limits, in_flight_bytes_max=LIMIT_BYTES)
+    server._connections.permits.bytes_max = LIMIT_BYTES // 4
+    limiter._evicting = True  # Nobody is evicted; `deliver` checks the limit instead.
+    sender = Sender(servers, server.connect(ClientListener(limiter, server.connect)))
+    sender.unsent = data
+    return sender
+
+
+def deliver(servers: RedisServers, senders: list[Sender]) -> None:
+    """Runs the node until it is idle. Like uvloop, it reads each socket until that is empty or paused."""
+    node = servers.nodes[1]
+    while True:
+        for each in senders:
+            while each.is_read and each.unsent:
+                data, each.unsent = each.unsent[:READ_BYTES], each.unsent[READ_BYTES:]
+                each.connection.data_received(data)
+        assert servers.by_node[node].env.limiter.held_bytes <= LIMIT_BYTES
+        if not node.scheduler.step():
+            return
+
+
+@pytest.mark.parametrize(
+    ("count", "commands"),
+    [
+        (50, [LARGE]),
+        (50, [MEDIUM] * 15),
+        (50, ["MULTI", *[MEDIUM] * 15, "EXEC"]),
+        (120, [[b"SET", b"k", bytes(200_000)]]),
+    ],
+    ids=["values", "pipelines", "transactions", "single reads"],
+)
+def test_clients_take_turns(count: int, commands: list[Words]) -> None:
+    """All commands succeed within the limit, and no timer is needed."""
+    servers, data = RedisServers(1, kind="pinned"), packed(*commands)
+    senders = [connect(servers, data) for _ in range(count)]
+    deliver(servers, senders)
+    assert not any(isinstance(reply, str) for each in senders for reply in each.replies(len(commands)))
+    assert 0 == servers.by_node[servers.nodes[1]].env.limiter.held_bytes
+
+
+@pytest.mark.parametrize("disconnect", [False, True])
+def test_clients_that_stop_within_a_command_lose_their_turn(disconnect: bool) -> None:
+    """Small commands pass them at once, and large ones after a timeout or their disconnect."""
+    servers = RedisServers(1, kind="pinned")
+    stalled = [connect(servers, packed(LARGE)[:-1]) for _ in range(10)]
+    deliver(servers, stalled)
+    large, small = connect(servers, packed(LARGE)), connect(servers, packed("SET small 1"))
+    senders = [*stalled, large, small]
+    deliver(servers, senders)
+    assert (b"", b"+OK\r\n") == (large.received, small.received)
+    for each in stalled if disconnect else []:
+        each.close()
+    for _ in range(3):
+        servers.nodes.tick(11)
+        for each in [] if disconnect else senders:
+            each.connection.check_timeouts(servers.nodes[1].clock.monotonic_ns())
+        deliver(servers, senders)
+    assert b"+OK\r\n" == large.received
