@@ -151,6 +151,7 @@ class EntryApplier:
     def _load_commands(self, commands: Sequence[Command | PutRun], at: int) -> Generator[None, None, int]:
         """Loads the records of some commands from position `at` on, and returns the position after the last."""
         record_keys: list[bytes] = []
+        first = at
         while at < len(commands) and len(record_keys) < LOOKUPS_AT_ONCE and self.pause_at < NO_PAUSE:
             found = self.lookups(commands[at])
             if found is None:
@@ -158,10 +159,11 @@ class EntryApplier:
             else:
                 record_keys += found
                 at += 1
-        yield from self._load(record_keys)
+        removes = any(isinstance(each, Command) and not each.operation.grows() for each in commands[first:at])
+        yield from self._load(record_keys, removes=removes)
         return at
 
-    def _load(self, record_keys: list[bytes]) -> Iterator[None]:
+    def _load(self, record_keys: list[bytes], *, removes: bool = False) -> Iterator[None]:
         """Yields until the pages of each of these records have been in the cache, unless the caller wants no pause."""
         table, cached = self._keys, self._cached
         for lo in range(0, len(record_keys), 2 * LOOKUPS_AT_ONCE):
@@ -175,7 +177,7 @@ class EntryApplier:
                     if table.work_bytes >= self.pause_at + COMMAND_STEP_BYTES:
                         yield from self._wait_for_pages()
                     table.work_bytes += PROBE_WORK_BYTES
-                    if not table.request_write(key):
+                    if not table.request_write(key, removes=removes):
                         missing.append(key)
                 if missing:
                     yield from self._wait_for_pages()
@@ -294,7 +296,7 @@ class EntryApplier:
                 next_keys = list(islice(later_keys, LOOKUPS_AT_ONCE))
                 if table.records.is_cold():
                     has_paused = True
-                    yield from self._load(record_keys_of(next_keys, deletes.namespace))
+                    yield from self._load(record_keys_of(next_keys, deletes.namespace), removes=True)
             if table.work_bytes >= self.pause_at:
                 has_paused = True
                 yield

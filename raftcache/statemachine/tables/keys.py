@@ -62,6 +62,7 @@ from raftcache.statemachine.model.layout import (
     long_key_of,
     namespace_of,
     seal,
+    slot_of_record,
 )
 from raftcache.statemachine.model.lease_records import (
     LEASES,
@@ -256,7 +257,7 @@ class KeyTable:
             return None
         return decode_record(record_key, record)
 
-    def request_write(self, record_key: bytes) -> bool:
+    def request_write(self, record_key: bytes, *, removes: bool = False) -> bool:
         """Requests the pages that a write of this record would read, and returns whether they are cached.
 
         Raises: `Corruption`.
@@ -268,6 +269,10 @@ class KeyTable:
         if record is None:
             return self.fingerprints.request_block(record_key)
         self.work_bytes += len(record)
+        head = root_head_of(self._verified_record(record_key)) if removes else b""
+        if head and last_page_number_of(head):  # Removing this collection writes a garbage record.
+            if not self.request_write(data_prefix(GARBAGE) + garbage_of_root(slot_of_record(record_key), head)[0]):
+                return False
         lease = lease_of(record) if len(record) > 1 else 0  # The write itself verifies the record.
         return not lease or all(records.request(data_prefix(each) + key_of(lease)) for each in (LEASES, MEMBERS))
 

@@ -128,6 +128,7 @@ def garbage_pages(table: KeyTable, garbage_keys: list[bytes], most: int) -> list
 
     Raises: `NotCached`, but only after it has requested the pages of all ranges; `Corruption`.
     """
+    table.records.require([data_prefix(GARBAGE) + key for key in garbage_keys])
     found: list[bytes] = []
     is_cached = True
     for key in garbage_keys:
