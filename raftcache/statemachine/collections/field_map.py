@@ -7,6 +7,7 @@ on every node and after any change.
 """
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -42,6 +43,11 @@ class FieldMap:
         if leaf is None:
             return self._tree.get(self._key_of(field))
         return leaf.values[leaf.keys.index(field)] if field in leaf.keys else None
+
+    def preload(self, fields: list[bytes], at: int) -> None:
+        """Hints that a loop which reads or changes `fields` has reached position `at`."""
+        if at + 1 < len(fields) and self._tree.only_leaf() is None:
+            self.collection.pager.source.preload(self.get, fields, at)
 
     def put(self, field: bytes, value: bytes) -> bytes | None:
         """Sets `field` to `value`, and returns its old value, or None if the field is new."""
@@ -99,7 +105,8 @@ class FieldMap:
         found: list[bytes] = []
         found_values: list[bytes] = []
         first = tree.rank(cursor.to_bytes(_HASH_BYTES, "big")) if cursor < _CURSOR_END else tree.count
-        for keys, values in tree.chunks(first, tree.count):
+        end = min(first + count + 1, tree.count)  # It bounds the pages that are read ahead.
+        for keys, values in chain(tree.chunks(first, end), tree.chunks(end, tree.count)):
             for at, key in enumerate(keys):
                 # Fields with the same hash must be returned together, because no cursor lies between them.
                 if found and (len(found) >= count or bytes_max <= 0) and not key.startswith(found[-1][:_HASH_BYTES]):

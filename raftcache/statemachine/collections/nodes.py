@@ -90,8 +90,6 @@ class Branch(TreeNode):
     def __init__(self, level: int, columns: list[Any], children: list[TreeNode | None], owner: object | None) -> None:
         """`columns` holds four lists: each child's lower key bound, page number, item count and quota bytes."""
         super().__init__(columns[0], 0, owner)
-        self.reads = 0
-        """How often the page of a child was read."""
         self.level = level
         """The distance to the leaves: 1 if the children are leaves."""
         self.pages: list[int] = columns[1]

@@ -1,6 +1,7 @@
 """Gives the trees of one collection their pages: it reads stored ones, numbers new ones and lists freed ones."""
 
 from collections.abc import Callable
+from typing import Any
 
 
 class PageSource:
@@ -14,8 +15,13 @@ class PageSource:
         """Returns the stored page with this number."""
         raise NotImplementedError
 
-    def read_ahead(self, numbers: list[int]) -> None:
-        """Hints, after a `read_page`, that the pages with these numbers will be read too."""
+    def read_ahead(self, numbers: list[int], first: int, last: int) -> None:
+        """Hints that the pages from `numbers[first]` up or down to `numbers[last]` will be read next."""
+
+    def preload(self, look_up: Callable[[Any], object], items: list[Any], at: int) -> None:
+        """Hints that a loop has reached `items[at]`, and needs for each item the pages that `look_up(item)` reads.
+        That function must change nothing.
+        """
 
     def count_kept_page(self, size: int, items: int) -> None:
         """Charges the memory limit for a page that stays in memory, such as a branch of the tree. The page has about

@@ -102,7 +102,9 @@ def _move_common(block: dict[bytes, None], other: FieldMap, found: dict[bytes, N
     every page, so that the caller can pause.
     """
     if len(block) * LOOKUP_COST_MEMBERS < other.length():
-        for at, member in enumerate(list(block)):
+        asked = list(block)
+        for at, member in enumerate(asked):
+            other.preload(asked, at)
             if other.get(member) is not None:
                 found[member] = block.pop(member)
             if not at % _STEP_LOOKUPS:

@@ -22,6 +22,8 @@ _INVERTED: Final = bytes(range(255, -1, -1))
 """The table with which `bytes.translate` inverts all bits."""
 
 _REMOVALS_PER_STEP: Final = 8
+_PRELOADED_BYTES: Final = 4096
+"""How many bytes of members a removal collects, so that their pages are requested together."""
 
 ScoredChunk = tuple[list[bytes], list[float]]
 """Some members of a sorted set and their scores, as two lists of equal length."""
@@ -46,6 +48,10 @@ class SortedSet:
         """Returns the score of `member`, or None if the set does not have it."""
         encoded = self._scores.get(member)
         return None if encoded is None else decode_score(encoded)
+
+    def preload(self, members: list[bytes], at: int) -> None:
+        """Hints that a loop which changes `members` has reached position `at`."""
+        self.collection.pager.source.preload(self.rank, members, at)
 
     def put(self, member: bytes, score: float) -> bool:
         """Adds `member` or changes its score, which must not be NaN. Returns whether that has changed the set."""
@@ -110,11 +116,19 @@ class SortedSet:
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])
             return
+        members: list[bytes] = []
+        left = hi - lo
         for keys, _ in self._order.chunks(lo, hi):
-            for at, key in enumerate(keys):
-                self._scores.remove(key[_SCORE_BYTES:])
+            members += [key[_SCORE_BYTES:] for key in keys]
+            left -= len(keys)
+            if left and sum(map(len, members)) < _PRELOADED_BYTES:
+                continue
+            for at, member in enumerate(members):
+                self._scores.preload(members, at)
+                self._scores.remove(member)
                 if not at % _REMOVALS_PER_STEP:
                     yield
+            members = []
         self._order.remove_range(lo, hi)
 
 

@@ -44,8 +44,6 @@ _DIVIDE_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that a tree's depth stays logarithmic even with long separator keys.
 """
 
-_READS_BEFORE_READ_AHEAD: Final = 3
-"""Once this many children of a branch were read, the others are read ahead. A change of one item mostly reads fewer."""
 REMOVED_AT_ONCE_MAX: Final = 2048
 """The most items that are removed as one range without pausing for the event loop."""
 
@@ -181,7 +179,7 @@ class CountedTree:
         `reverse` they come from the last to the first. The tree must not change meanwhile.
         """
         while lo < hi:
-            position = self._find_rank(hi - 1 if reverse else lo)
+            position = self._find_rank(hi - 1, lo + 1 - hi) if reverse else self._find_rank(lo, hi - 1 - lo)
             if reverse:
                 first, end = max(0, position.at + 1 - (hi - lo)), position.at + 1
                 hi -= end - first
@@ -240,8 +238,10 @@ class CountedTree:
                 last = middle - 1
         return first
 
-    def _find_rank(self, rank: int) -> _ItemPosition:
-        """Locates the item at position `rank`. A `rank` equal to `count` means just after the last item."""
+    def _find_rank(self, rank: int, ahead: int = 0) -> _ItemPosition:
+        """Locates the item at position `rank`. A `rank` equal to `count` means just after the last item. The caller
+        will go on to the position `rank + ahead`.
+        """
         assert 0 <= rank <= self.count, f"position {rank} of {self.count} items"
         node, count = self._top, self.count
         path: list[int] = []
@@ -258,6 +258,9 @@ class CountedTree:
                 while rank < 0:
                     at -= 1
                     rank += counts[at]
+            if ahead and node.children[at] is None:
+                last = at + (rank + ahead) * len(counts) // count
+                self._pager.source.read_ahead(node.pages, at, max(0, min(last, len(counts) - 1)))
             path.append(at)
             node, count = self._child(node, at), counts[at]
         assert isinstance(node, Leaf), type(node)
@@ -274,9 +277,6 @@ class CountedTree:
         if self._last_read is not None and self._last_read.number == number:
             return self._last_read
         page = self._pager.source.read_page(number)
-        branch.reads += 1
-        if branch.reads == _READS_BEFORE_READ_AHEAD:
-            self._pager.source.read_ahead(branch.pages)
         child = node_of(branch.level - 1, decode_fields(page))
         if child.item_count() != branch.counts[at]:
             # Loops over ranks end only if the counts are exact.
@@ -389,6 +389,8 @@ class CountedTree:
 
     def _free_below(self, branch: Branch, at: int) -> None:
         """Frees the page of the child of `branch` at position `at`, and all pages below it. It reads no leaf."""
+        if branch.level > 1 and branch.children[at] is None:
+            self._pager.source.read_ahead(branch.pages, at, len(branch.pages) - 1)
         child = self._child(branch, at) if branch.level > 1 else branch.children[at]
         self._pager.free(branch.pages[at] if child is None else child.number)
         if not isinstance(child, Branch):

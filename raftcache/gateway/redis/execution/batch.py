@@ -63,8 +63,8 @@ class CallBatch:
         self.writes = first.stamp is not None
         """Whether the Redis commands in this batch may write."""
         self.holds_slot = holds_slot
-        """Whether the other calls of the slot wait for this batch. It is False for the first run of a read-only call,
-        which runs concurrently with the slot's other batches.
+        """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call
+        until its first conflict.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""

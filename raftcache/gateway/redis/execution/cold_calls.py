@@ -2,7 +2,8 @@
 
 At first it leaves its batch and begins again once the page is loaded, so that the slot's other calls go on. That takes
 quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are *suspended* instead:
-each runs on a stack of its own, which waits where the page is missing. The other calls of its batch then wait too.
+each runs on a stack of its own, which waits where the page is missing. The call then has a batch of its own, and holds
+up its slot only after a conflict or under WATCH.
 """
 
 from collections.abc import Callable, Generator

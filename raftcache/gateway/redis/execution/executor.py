@@ -8,8 +8,8 @@ run atomically, under optimistic concurrency control.
 Rules of this file:
 - A slot has one writing batch at a time in each namespace, so its calls never conflict with each other. The calls that
   arrive meanwhile are the next batch. Safety rests on the commit alone.
-- A call that only reads runs beside these batches. After a conflict it joins the slot's queue, so that a long read of a
-  collection ends although others keep changing it.
+- A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict it joins the
+  slot's queue, so that it ends although others keep changing its keys.
 - Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs
   again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
@@ -46,7 +46,7 @@ from raftcache.errors import (
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.cold_calls import suspend
+from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, suspend
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
@@ -332,18 +332,32 @@ class LeaderExecutor:
 
     def _restart_later(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> None:
         """Has the running call begin again when its pages are loaded. Raises: `Unavailable`."""
-        run.request_keys(self._table, shared.reader)
+        self._request_ahead(shared, run)
         run.restarts += 1
         if batch.holds_slot:
             batch.unfinished.popleft().reset()
-            self._node.env.prefetcher.wait(partial(self._enqueue, run), run.call.deadline_ns)
+            self._node.env.prefetcher.wait(partial(self._restart, run), run.call.deadline_ns)
         else:
             batch.discard_run()
             self._node.env.prefetcher.wait(partial(self._make_due, batch), run.call.deadline_ns)
 
+    def _restart(self, run: RunningCall) -> None:
+        # WATCH checks absent keys only when a run begins, so no other batch may commit during that run.
+        if run.restarts == RESTARTS_MAX and not run.call.watch_versions:
+            self._make_due(CallBatch(run.call, deque([run]), holds_slot=False))
+        else:
+            self._enqueue(run)
+
+    def _request_ahead(self, shared: BatchView, run: RunningCall) -> None:
+        """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`."""
+        run.request_keys(self._table, shared.reader)
+        if len(run.replies) + 1 < len(run.call.commands):
+            reader = LeaderReader(self._node.require_engine(), run.call.shard, self._gateway.clock.monotonic_ns())
+            run.try_later_commands(self._table, reader, self._budget)
+
     def _suspend(self, batch: CallBatch, shared: BatchView, run: RunningCall, view: SlotView) -> None:
         """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
-        run.request_keys(self._table, shared.reader)
+        self._request_ahead(shared, run)
         view.is_suspended = True
         self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), run.call.deadline_ns)
         suspend()

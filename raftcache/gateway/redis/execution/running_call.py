@@ -4,12 +4,13 @@ slot's leader runs atomically.
 
 from collections.abc import Iterator
 from itertools import islice
+from random import Random
 from typing import Final
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import NotCached, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
-from raftcache.gateway.redis.execution.command_table import CommandTable, Steps
+from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
@@ -18,6 +19,7 @@ from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
+from raftcache.time_budget import TimeBudget
 
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
@@ -51,7 +53,10 @@ class RunningCall:
         """How many runs have ended at a page that was not cached."""
         self._unrequested_keys: Iterator[bytes] | None = None
         self._requested_keys: list[bytes] = []
-        self._limits = gateway.limits
+        self._untried: list[int] | None = None
+        """The positions of the commands that `try_later_commands` has not found cached yet, in descending order."""
+        self._seed = 0
+        self._gateway = gateway
         self._done = done
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""
@@ -59,8 +64,12 @@ class RunningCall:
     def begin(self, batch: BatchView) -> SlotView:
         """Starts a run of the commands on top of `batch`, and returns its view."""
         call = self.call
-        view = self.view = SlotView(batch, call, self.meter, self._limits)
+        view = self.view = SlotView(batch, call, self.meter, self._gateway.limits)
         view.may_suspend = self.restarts >= RESTARTS_MAX
+        if self.restarts:
+            # A command such as SPOP must choose the elements again whose pages it has requested.
+            self._seed = self._seed or view.random.getrandbits(60)
+            view.random = Random(self._seed)
         if call.watch_versions:
             absent_since = {
                 call.commands[position][1]: int(version[1:])
@@ -76,6 +85,34 @@ class RunningCall:
         missing = [key for key in self._requested_keys if not reader.request(key, self.call.namespace)]
         later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))
         self._requested_keys = missing + [key for key in later if not reader.request(key, self.call.namespace)]
+
+    def try_later_commands(self, table: CommandTable, reader: LeaderReader, budget: TimeBudget) -> None:
+        """Has the next commands request their first pages of collections, by running one step of each on a view that
+        is then dropped. `reader` must not wait for pages.
+        """
+        call, meter = self.call, CostMeter(self._gateway, 0)
+        untried = list(range(len(call.commands) - 1, 0, -1)) if self._untried is None else self._untried
+        while untried and untried[-1] <= len(self.replies):
+            untried.pop()
+        missing: list[int] = []
+        for count in range(min(LOOKUPS_AT_ONCE, len(untried))):
+            if count >= LOOKUPS_AT_ONCE // 8 and budget.spent():
+                break
+            position = untried.pop()
+            try:
+                command = table.find(call.commands[position])
+                if command.fast_path is None and command.needs is not RequiredRight.EVAL:
+                    view = SlotView(BatchView(reader, [call]), call, meter, self._gateway.limits)
+                    reply = table.run(view, call.commands[position])
+                    if isinstance(reply, SteppedReply):
+                        next(reply.steps, None)
+            except NotCached:
+                missing.append(position)
+            except (CommandError, RaftCacheError):
+                pass  # The real run reports it.
+            finally:
+                meter.restart()
+        self._untried = untried + missing[::-1]
 
     def has_next_command(self) -> bool:
         """Returns whether the run has another command to execute. It has none once a watched key has changed."""

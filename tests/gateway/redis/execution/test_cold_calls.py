@@ -1,11 +1,13 @@
 """Redis commands on pages that are not cached: they reply as ever, and the event loop waits for no page."""
 
 import gc
+from unittest.mock import patch
 
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, _CommandStack
+from raftcache.statemachine.model.collection_records import GARBAGE
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, Words, script
 from tests.framework.nodes.replica_state import cold_pages, make_cold
 
@@ -75,6 +77,99 @@ def test_a_scan_reads_no_record_of_a_key_that_is_certainly_alive() -> None:
     make_cold(wire.servers.nodes)
     with wire.servers.nodes[1].page_cache.hanging():
         assert len(NAMES) + 3 == len(wire.call("SCAN 0 COUNT 999")[1])
+
+
+FIELDS = [f"f{number}".ljust(100, "x") for number in range(3_000)]
+SOME = FIELDS[::25]
+
+
+@pytest.fixture(scope="module")
+def large() -> Wire:
+    """Returns a client of a database whose collections have hundreds of pages."""
+    servers = RedisServers(1, kind="pinned")
+    wire = servers.connect(servers.nodes[1])
+    wire.call("HSET hash " + " 1 ".join(FIELDS) + " 1")
+    wire.call("ZADD ranks " + " ".join(f"{score} {field}" for score, field in enumerate(FIELDS)))
+    for command, count in ("SADD set", 3_000), ("SADD few", 80), ("RPUSH list", 3_000):
+        wire.call(f"{command} " + " ".join(FIELDS[:count]))
+    return wire
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["HGETALL hash"],
+        ["LRANGE list 100 1100"],
+        ["ZREVRANGE ranks 100 1100"],
+        ["HSCAN hash 0 COUNT 1000"],
+        ["HRANDFIELD hash 120"],
+        ["SINTER few set"],
+        ["ZINTER 2 few ranks"],
+        *[[f"{command} " + " ".join(SOME)] for command in ("HMGET hash", "SMISMEMBER set", "ZMSCORE ranks")],
+        [f"HGET hash {field}" for field in SOME],
+        [f"HINCRBY hash {field} 1" for field in SOME],
+        ["HSET hash " + " 2 ".join(SOME) + " 2"],
+        ["ZADD ranks 2 " + " 2 ".join(FIELDS[1::25])],
+        *[[f"{command} " + " ".join(SOME)] for command in ("SADD set", "HDEL hash", "ZREM ranks")],
+        ["SPOP set 120"],
+        ["ZPOPMIN ranks 60"],
+    ],
+    ids=lambda commands: commands[0].split()[0],
+)
+def test_the_pages_of_a_collection_are_read_many_at_once(large: Wire, commands: list[str]) -> None:
+    """Commands on many elements wait for the disk a few times, and read few pages that they do not need."""
+    cache = large.servers.nodes[1].page_cache
+    make_cold(large.servers.nodes)
+    waits, reads = cache.waits, cache.prefetcher.reads
+    assert not any(isinstance(reply, str) for reply in large.pipeline(*commands))
+    assert cache.waits - waits < (60 if commands == ["HGETALL hash"] else 40)
+    assert cache.prefetcher.reads - reads < (1_000 if commands == ["HGETALL hash"] else 500)
+
+
+@pytest.mark.parametrize("command", ["SRANDMEMBER set", "HSCAN hash 0 COUNT 3", "LRANGE list 500 502"])
+def test_a_short_command_reads_few_pages(large: Wire, command: str) -> None:
+    """It reads little ahead, and chooses the same random element when it begins again."""
+    prefetcher = large.servers.nodes[1].page_cache.prefetcher
+    make_cold(large.servers.nodes)
+    reads = prefetcher.reads
+    large.call(command)
+    assert prefetcher.reads - reads <= 9
+
+
+@pytest.mark.parametrize("key", ["other", "hot"])
+def test_other_writes_pass_a_suspended_one(key: str) -> None:
+    """The suspended write takes effect once, also if they have changed a key that it had read."""
+    wire = filled()
+    node, other = wire.servers.nodes[1], wire.servers.connect(wire.servers.nodes[1])
+    wire.call("RPUSH list" + " element" * 2_000)
+    make_cold(wire.servers.nodes)
+    other.pipeline("HSET hot a 1", "HSET other a 1")
+    wire.send("MULTI", "HINCRBY hot a 10", "LREM list 0 absent", "EXEC")
+    waits = node.page_cache.waits
+    while node.page_cache.waits < waits + RESTARTS_MAX + 2:
+        assert node.scheduler.step()
+    with node.page_cache.hanging():
+        assert 2 == other.call(f"HINCRBY {key} a 1")
+    assert [12 if key == "hot" else 11, 0] == wire.replies(4)[-1]
+
+
+@pytest.mark.interpreted
+def test_flushed_collections_are_deleted_many_at_once() -> None:
+    """Their keys, garbage records and pages are all requested ahead."""
+    servers = RedisServers(1, kind="pinned", limits=LimitsSection(collection_page_bytes=128), memtable_bytes=1)
+    node = servers.nodes[1]
+    wire, machine = servers.connect(node), node.engine.local(1).machine
+    wire.pipeline(*[f"RPUSH {name}" + " element" * 30 for name in NAMES])
+    with (
+        cold_pages(servers.nodes, faults_max=4),
+        patch.object(node.engine.page_gc, "_in_flight", {node.engine.local(1)}),
+    ):
+        wire.call("FLUSHDB")
+        servers.until(lambda: len(NAMES) == machine.keys_in(GARBAGE))
+        make_cold(servers.nodes)
+    waits = node.page_cache.waits
+    servers.until(lambda: not machine.keys_in(GARBAGE))
+    assert node.page_cache.waits - waits < len(NAMES) // 2
 
 
 def test_other_calls_pass_one_that_waits_for_the_disk() -> None:
@@ -160,3 +255,17 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
         servers.nodes.run()
         assert b"element" in blocked.received
         make_cold(servers.nodes)
+
+
+def test_concurrent_writes_on_cold_pages_each_take_effect_once() -> None:
+    """Pipelines that begin again, are suspended and conflict with each other lose and repeat no increment."""
+    servers = filled(3).servers
+    wires = [servers.connect(node) for node in servers.nodes for _ in range(2)]
+    commands = ["LREM list 0 absent", *[f"HINCRBY hash {name} 1" for name in NAMES[::5]], "ZINCRBY ranks 1 k9"]
+    make_cold(servers.nodes)
+    for node in servers.nodes:
+        node.page_cache.drop(pages_max=20)
+    for wire in wires:
+        wire.send(*commands)
+    replies = sorted(wire.replies(len(commands))[1:-1] for wire in wires)
+    assert [[count] * 30 for count in range(2, 8)] == replies

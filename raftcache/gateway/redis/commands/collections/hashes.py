@@ -55,10 +55,11 @@ def _hset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> Steps:
     if len(pairs) % 2:
         raise wrong_arity(name)
     fields = _hash_to_write(view, key)
-    before = fields.length()
-    for at in range(0, len(pairs), 2):
-        fields.put(pairs[at], pairs[at + 1])
-        if not (at + 2) % (2 * ELEMENTS_PER_STEP):
+    before, names = fields.length(), pairs[::2]
+    for at, field in enumerate(names):
+        fields.preload(names, at)
+        fields.put(field, pairs[2 * at + 1])
+        if not (at + 1) % ELEMENTS_PER_STEP:
             yield
     view.save(key, fields.collection, b"hset")
     return fields.length() - before
@@ -118,6 +119,7 @@ def _hmget(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs HMGET. Returns the values of the named fields in order, with nil for each absent one."""
     fields, reply = _hash_to_read(view, key), ReplyBuilder(view)
     for at in range(0, len(names), ELEMENTS_PER_STEP):
+        fields.preload(names, at)
         reply.add([fields.get(field) for field in names[at : at + ELEMENTS_PER_STEP]])
         yield
     return reply.finish()

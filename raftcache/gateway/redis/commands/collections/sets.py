@@ -44,6 +44,7 @@ from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.set_algebra import BlockMemory, difference, intersection, union
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
 _Combine = Callable[[list[FieldMap], BlockMemory], Iterator[list[bytes]]]
 """A function that yields the intersection, union or difference of sets, a few members at a time."""
@@ -109,6 +110,7 @@ def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> Steps:
     members = _set_to_write(view, key)
     before = members.length()
     for at, member in enumerate(added):
+        members.preload(added, at)
         members.put(member, b"")
         if not (at + 1) % ELEMENTS_PER_STEP:
             yield
@@ -137,8 +139,14 @@ def _spop(view: SlotView, key: bytes, wanted: int | None) -> Steps:
     else:
         popped = ReplyBuilder(view, SET)
         while popped.count < count:
-            popped.add([_pop(view, members) for _ in range(min(ELEMENTS_PER_STEP // 2, count - popped.count))])
-            yield
+            chosen: list[bytes] = []
+            for names, _ in random_chunks(view, members, min(LOOKUPS_AT_ONCE, count - popped.count)):
+                popped.add(names)
+                chosen += names
+                yield
+            for member in chosen:
+                members.remove(member)
+                yield
         reply = popped.finish()
     if count:
         view.save(key, members.collection, b"spop")
@@ -166,6 +174,7 @@ def _smismember(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs SMISMEMBER. Returns for each argument 1 if the set has it as a member, and otherwise 0."""
     members, reply = _set_to_read(view, key), ReplyBuilder(view)
     for at in range(0, len(names), ELEMENTS_PER_STEP):
+        members.preload(names, at)
         reply.add([int(members.get(member) is not None) for member in names[at : at + ELEMENTS_PER_STEP]])
         yield
     return reply.finish()

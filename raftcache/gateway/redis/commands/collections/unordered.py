@@ -18,6 +18,7 @@ from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
 SCAN_COUNT_MAX: Final = 1000
 """The most elements that a SCAN command on a collection reads in one step, which takes about a millisecond."""
@@ -55,6 +56,7 @@ def remove_named(view: SlotView, key: bytes, names: list[bytes], elements: Field
     """
     before = elements.length()
     for at, name in enumerate(names, 1):
+        elements.preload(names, at - 1)
         elements.remove(name)
         if not at % ELEMENTS_PER_STEP:
             yield
@@ -176,10 +178,14 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
         yield from fields.chunks()
     elif length:
         ranks = _distinct_ranks(view.random, length) if count > 0 else _any_ranks(view.random, length)
+        drawn: list[int] = []
         for done in range(0, abs(count), ELEMENTS_PER_STEP):
+            if not (at := done % LOOKUPS_AT_ONCE):
+                drawn = [next(ranks) for _ in range(min(LOOKUPS_AT_ONCE, abs(count) - done))]
+                fields.collection.pager.source.preload(fields.item_at, drawn, 0)
             # This bounds the work, and the memory of the ranks that were drawn.
             view.meter.count_page_read(0)
-            items = [fields.item_at(next(ranks)) for _ in range(min(ELEMENTS_PER_STEP, abs(count) - done))]
+            items = [fields.item_at(rank) for rank in drawn[at : at + ELEMENTS_PER_STEP]]
             yield [name for name, _ in items], [value for _, value in items]
 
 

@@ -212,6 +212,7 @@ class _SortedSetCombination:
         self._count_work(LOOKUP_COST_BYTES * len(scores) + self._held_bytes)
         names = list(scores)
         for at in range(0, len(names), ELEMENTS_PER_STEP):
+            other.preload(names, at)
             asked = names[at : at + ELEMENTS_PER_STEP]
             yield [(name, value) for name in asked if (value := other.get(name)) is not None]
 

@@ -3,6 +3,7 @@ and ZSCAN.
 """
 
 import math
+from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import CURSOR
@@ -81,8 +82,11 @@ def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) ->
     members = sorted_set_to_write(view, key)
     before, changed = members.length(), 0
     allowed: float | None = None
+    names, find_score = pairs[1::2], partial(members.count_below_score, or_equal=False)
     for at, score in enumerate(scores):
-        member = pairs[2 * at + 1]
+        members.preload(names, at)
+        members.collection.pager.source.preload(find_score, scores, at)
+        member = names[at]
         allowed = _allowed_score(members.score(member), score, options) if options else score
         if allowed is not None and members.put(member, allowed):
             changed += 1
@@ -148,6 +152,7 @@ def _zmscore(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
     """Runs ZMSCORE. Returns the scores of the named members in order, with nil for each absent one."""
     members, reply = sorted_set_to_read(view, key), ReplyBuilder(view)
     for at in range(0, len(names), ELEMENTS_PER_STEP):
+        FieldMap(members.collection).preload(names, at)
         reply.add([members.score(member) for member in names[at : at + ELEMENTS_PER_STEP]])
         yield
     return reply.finish()
