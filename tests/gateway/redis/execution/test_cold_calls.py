@@ -167,7 +167,7 @@ def test_flushed_collections_are_deleted_many_at_once() -> None:
         wire.call("FLUSHDB")
         servers.until(lambda: len(NAMES) == machine.keys_in(GARBAGE))
         make_cold(servers.nodes)
-    waits = node.page_cache.waits
+        waits = node.page_cache.waits
     servers.until(lambda: not machine.keys_in(GARBAGE))
     assert node.page_cache.waits - waits < len(NAMES) // 2
 
