@@ -8,7 +8,9 @@ Rules of this file:
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
 """
 
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from typing import TypeVar
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -20,8 +22,12 @@ from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
+from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
+
+CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
+_T = TypeVar("_T")
 
 
 def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
@@ -74,15 +80,29 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:
     """Copies all keys of the namespace of `source` into that of `temporary`. Raises: `CliError` if a key
-    has a lease.
+    has a lease, or the copy does not fit.
     """
     with open_client(source) as reader, open_client(temporary) as writer:
         clock = ClusterClock(writer)
         clock.now_ms()
         exporter = Exporter(reader, NamespaceCommands(admin, source.namespace), clock.now_ms)
         importer = Importer(writer, NamespaceCommands(admin, temporary.namespace), clock)
-        importer.run(exporter.lines(exporter.entries()))
+        importer.run(_while_copy_fits(admin, source.namespace, exporter.lines(exporter.entries())))
     if exporter.leased:
         message = f"{plural(exporter.leased, 'key')} of {source.namespace} cannot be copied, because of a lease"
         raise CliError(message, code=ExitCode.PRECONDITION, hint="stop the clients, and wait until their leases end")
     note(f"copied {plural(importer.imported, 'key')}")
+
+
+def _while_copy_fits(admin: AdminClient, name: str, lines: Iterable[_T]) -> Iterator[_T]:
+    """Yields `lines`. Raises `CliError` once the namespace nears a space limit, where its copy would make it evict."""
+    clock, due_ns = SystemClock(), 0
+    for line in lines:
+        if (began_ns := clock.monotonic_ns()) >= due_ns:
+            admin.restart_deadline()
+            if causes := ", ".join(admin.namespaces(name)[0].limited_by):
+                hint = f"add space, or halve the cache with `raftcache namespace set {name} --max-bytes SIZE`"
+                raise CliError(f"a copy of {name} does not fit: {causes}", code=ExitCode.PRECONDITION, hint=hint)
+            # The request waits for a paused node, and must not take most of the time.
+            due_ns = began_ns + max(CHECK_SPACE_EVERY_NS, 5 * (clock.monotonic_ns() - began_ns))
+        yield line

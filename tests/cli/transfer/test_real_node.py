@@ -266,6 +266,25 @@ def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.
     assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
 
 
+@pytest.mark.slow
+def test_a_conversion_stops_before_its_copy_makes_the_cache_evict(
+    space: Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here the nodes report that the cache nears its space limit once the copy has begun."""
+    listed = convert.AdminClient.namespaces
+
+    def namespaces(admin: convert.AdminClient, name: str) -> object:
+        found = listed(admin, name)
+        if any(f"{space.name}.converting" in each.name for each in listed(admin, "")):
+            found[0].limited_by.append("disk of n1")
+        return found
+
+    monkeypatch.setattr(convert.AdminClient, "namespaces", namespaces)
+    assert "disk of n1" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
+    described = space.described()
+    assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
+
+
 def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:
     """The default namespace keeps its name, too."""
     listed = initial_namespaces()
