@@ -3,11 +3,13 @@
 It is the one rule behind the notice `disk_short` of `status` and `doctor`, and the alert RaftcacheDiskShort.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.statemachine.model.slots import is_pinned
+from raftcache.storage.state.store import StateLost
 
 RESERVES: Final = 3
 """An automatic split leaves about this many times `storage.disk_free_bytes_min` free."""
@@ -22,22 +24,32 @@ SLOT_SHARE_MAX: Final = 0.8
 def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
     """Returns how many more bytes should be free on this node's disk, or 0, and the work that needs most of them.
 
-    Data that may be evicted counts as free space, because it gives way when the disk runs short.
+    Data that may be evicted counts as free space, because it gives way when the disk runs short. So do the free pages
+    of its database.
     """
     metadata = registry.metadata
     free, copy_bytes, work = float(env.disk_free()), 0.0, "store more data"
+    has_cache = False
     for replica in registry.replicas.values():
         if replica.machine is None or not replica.is_open:
             continue
         table, size = replica.machine.namespaces, replica.space.state_bytes
         used = {each.number: table.usage(each.number).record_bytes for each in metadata.namespaces.by_name.values()}
-        if not (total := sum(used.values())):
+        total, cached = (
+            sum(used.values()),
+            sum(map(replica.machine.table.evictable_bytes, used.keys() & table.evicting)),
+        )
+        share = cached / total if total else float(bool(table.evicting))
+        evictable, has_cache = size * share, has_cache or share > 0
+        with suppress(StateLost):  # The replica meets the same error at its next step.
+            free += evictable + replica.state.unused_bytes() * share
+        if not total:
             continue
-        evictable = size * sum(map(replica.machine.table.evictable_bytes, used.keys() & table.evicting)) / total
-        free += evictable
         pinned = max((used[number] for number in used if is_pinned(number)), default=0)
         splits = metadata.settings.split and pinned <= SLOT_SHARE_MAX * total
         if (needed := (size - evictable) * (1 if splits else COMPACTED_SHARE)) > copy_bytes:
             copy_bytes, work = needed, f"{'split' if splits else 'compact'} shard {replica.shard}"
-    wanted = RESERVES * env.settings.storage.disk_free_bytes_min + EARLY_FACTOR * copy_bytes
+    # Caches alone need no split, and on a small disk the log takes the third reserve.
+    reserves = RESERVES - 1 if has_cache and not copy_bytes else RESERVES
+    wanted = reserves * env.settings.storage.disk_free_bytes_min + EARLY_FACTOR * copy_bytes
     return max(0, int(wanted - free)), work

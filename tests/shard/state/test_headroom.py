@@ -5,7 +5,7 @@ import pytest
 from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.controller.balancer.planner import SPARE_BYTES
-from raftcache.statemachine.operations import Put
+from raftcache.statemachine.operations import Delete, Put
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.nodes.cluster import InProcessCluster, administer
 from tests.framework.nodes.replica_state import checkpoint
@@ -41,3 +41,15 @@ def test_status_warns_while_the_copy_fits(
     assert ["", at_split_limit, at_compaction_limit] == [
         warning(each) for each in (2 * size, replica_bytes(size), size // 3)
     ]
+
+
+def test_free_pages_of_a_cache_count_as_room() -> None:
+    """The notice does not appear when a cache shrinks, although its file keeps its size."""
+    nodes = InProcessCluster(1, disk_free_bytes_min=60_000)
+    node = nodes.lead()
+    administer(nodes, node.administration.namespaces.change("default", NamespaceChange(eviction=Eviction.LRU)))
+    for write in (Put(b"key", bytes(100_000)), Delete(b"key")):
+        nodes.ask(node, write)
+        checkpoint(nodes, node)
+        node.disk_free = 70_000
+        assert "disk_short" not in [each.code for each in administer(nodes, node.administration.cluster()).findings]
