@@ -176,7 +176,9 @@ class Engine:
         self.checkpointer = Checkpointer(
             env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
         )
-        self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor)
+        self.space_limiter = SpaceLimiter(
+            env, self.registry, self.wal, self.checkpointer, self.compactor, self.write_pacer
+        )
         self.evictions = Evictor(
             env,
             self.registry,
@@ -631,6 +633,7 @@ class Engine:
         every(1, self.client_caches.tick)
         every(1, self.expiry.tick)
         every(1, self.read_gossip.tick)
+        every(1, self.space_limiter.tick_if_outrun)
         every(1, self.evictions.tick)
         every(1, self.router.tick)
         every(1, self.space_guard.tick)

@@ -81,15 +81,15 @@ class DelayedBudget:
         self._budget = UNLIMITED
         self._short_since_ns: int | None = None
 
-    def update(self, measured: int, *, used: int, now_ns: int) -> int:
-        """Returns the budget that is in force from now on."""
+    def update(self, measured: int, *, used: int, now_ns: int, lasting: int = 0) -> int:
+        """Returns the budget from now on. Keys within `lasting`, which is known to come back, are never given up."""
         held = min(self._budget, used)
         if measured >= held:
             self._budget, self._short_since_ns = measured, None
         elif self._short_since_ns is None:
             self._budget, self._short_since_ns = held, now_ns
         elif now_ns - self._short_since_ns >= SHORTAGE_NS:
-            self._budget, self._short_since_ns = max(measured, held * 7 // 8), now_ns
+            self._budget, self._short_since_ns = max(measured, held * 7 // 8, min(held, lasting)), now_ns
         return self._budget
 
 
@@ -101,9 +101,9 @@ class PageOverhead:
     def __init__(self, page_bytes: int) -> None:
         self._bytes, self._peak_bytes = 0, page_bytes
 
-    def update(self, *, page_bytes: int, footprint_bytes: int) -> int:
-        """Returns the new estimate in bytes."""
+    def update(self, *, page_bytes: int, footprint_bytes: int, lowest_bytes: int = 0) -> int:
+        """Returns the new estimate in bytes. `lowest_bytes` is negative if the footprint may exceed the pages."""
         grown = max(0, page_bytes - self._peak_bytes)
         self._peak_bytes += grown
-        self._bytes = max(0, min(page_bytes - footprint_bytes, self._bytes + OVERHEAD_GAIN * grown))
+        self._bytes = max(lowest_bytes, min(page_bytes - footprint_bytes, self._bytes + OVERHEAD_GAIN * grown))
         return self._bytes

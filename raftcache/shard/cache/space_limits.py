@@ -6,6 +6,7 @@ Rules of this file:
 - a limit says how much may stay, and never how much must go. So an old report evicts nothing more;
 - a node's last report holds while it has the replica, so that a node that is down finds a cache that still fits;
 - a limit refuses no write. If nothing can be evicted, the node fills up until its `SpaceGuard` refuses writes;
+- the node's own temporary files, as of a snapshot or a split, may stop growth but never shrink a cache;
 - limits are not replicated state. Each `Evict` carries the one that its leader knew.
 """
 
@@ -14,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -24,6 +25,7 @@ from raftcache.shard.rpc.messages import SPACE_LIMITS, SpaceReport
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS, Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
+from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.keys import KeyTable
@@ -34,6 +36,9 @@ from raftcache.storage.wal.wal import Wal
 DISK_MARGIN_BYTES: Final = 1024 * MIB
 MEMORY_MARGIN_BYTES: Final = 64 * MIB
 """A budget sets no limits while more than its margin is left. Clients use far less in the 2 s that a report may take."""
+COMPACTION_TICKS: Final = 200
+COMPACTION_BYTES_PER_TICK: Final = 3 * MIB
+"""A compaction is expected to take 20 s for its checkpoint and its waits, and to copy and verify 30 MiB a second."""
 PROCESS_BYTES: Final = 64 * MIB
 """The memory of a node without keys and buffers."""
 KEY_BYTES: Final = 40
@@ -60,13 +65,21 @@ class SpaceLimiter:
     """Computes this node's space limits, and knows those of the other nodes."""
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, wal: Wal, checkpointer: Checkpointer, compactor: StateCompactor
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        wal: Wal,
+        checkpointer: Checkpointer,
+        compactor: StateCompactor,
+        pacer: WritePacer,
     ) -> None:
         self._env = env
         self._registry = registry
         self._wal = wal
         self._checkpointer = checkpointer
         self._compactor = compactor
+        self._pacer = pacer
+        self._written_at_tick = 0
         self._reset()
 
     def _reset(self) -> None:
@@ -75,7 +88,7 @@ class SpaceLimiter:
         self._disk, self._memory = DelayedBudget(), DelayedBudget()
         self._overheads: dict[KeyTable, PageOverhead] = {}
         self._memory_peak_bytes = 0
-        self._checkpointer.log_bytes_max = self._env.settings.storage.log_bytes_max
+        self._checkpointer.set_log_room(None)
         self._announced: set[tuple[str, str]] = set()
 
     def own_report(self) -> SpaceReport | None:
@@ -101,9 +114,16 @@ class SpaceLimiter:
             for resource in self._reports[node].reached.get(namespace, ())
         ]
 
+    def tick_if_outrun(self) -> None:
+        """Calls `tick` early if 1/32 of the free space was written, because several shards may count on the same room."""
+        written = self._wal.stats.bytes - self._written_at_tick
+        if written > self._env.settings.storage.memtable_bytes // 8 and written > usable_bytes(self._env) // 32:
+            self.tick()
+
     def tick(self) -> None:
         """Renews this node's limits, and polls the other nodes. It is called once a second."""
-        registry = self._registry
+        registry, self._written_at_tick = self._registry, self._wal.stats.bytes
+        self._pacer.set_compaction_limits([])
         if all(each.eviction is Eviction.NONE for each in registry.metadata.namespaces.by_name.values()):
             self._reset()
             return
@@ -123,15 +143,25 @@ class SpaceLimiter:
 
     def _renew_limits(self) -> None:
         """Computes this node's report, and logs each limit when it is first reached."""
+        known, replicas = set(self._overheads), self._registry.replicas.values()
         try:
-            replicas = [each for each in self._registry.replicas.values() if self._registry.has_state(each)]
-            files = {each: each.state.space()[0] + each.state.unused_bytes() for each in replicas}
-            states = {each.shard: self._measure(each, files[each]) for each in replicas if _serves_slots(each)}
+            files = {
+                each: each.state.space()[0] + each.state.unused_bytes()
+                for each in replicas
+                if self._registry.has_state(each)
+            }
+            states = {each.shard: self._measure(each, size) for each, size in files.items() if _serves_slots(each)}
         except StateLost:
             return  # The replica meets the same error at its next step.
         self._overheads = {each.table: self._overheads[each.table] for each in states.values()}
+        if self._overheads.keys() - known:
+            # A low budget may have been enough only because this state was missing.
+            self._disk, self._memory = DelayedBudget(), DelayedBudget()
+        lasting = sum([size for each, size in files.items() if each.shard in states or each.shard == CATALOG_SHARD])
+        total = sum([files.get(each) or each.state.file_bytes() for each in replicas])
+        total += sum([each.state.state_copies.draft_bytes() for each in replicas])
         report = self._reports[self._registry.node] = SpaceReport(sum([each.used_bytes for each in states.values()]))
-        self._limit_disk(report, states, sum(files.values()))
+        self._limit_disk(report, states, file_bytes=lasting, temporary_bytes=total - lasting)
         self._limit_memory(report, states)
         for namespace in self._registry.metadata.namespaces.by_name.values():
             for resource in report.reached.get(namespace.number, ()):
@@ -143,32 +173,37 @@ class SpaceLimiter:
         """Returns the sizes of a replica, and updates its `PageOverhead`. Raises: `StateLost`."""
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to measure"
         table, namespaces = replica.machine.table, replica.machine.namespaces
-        # The footprint of a collection includes its pages.
+        # The footprint of a collection includes its pages, with up to a half more than they take.
         size = sum([used.record_bytes for number, used in table.usage.items() if number != PAGES])
         pages, reusable = replica.state.space()[0], replica.state.reusable_bytes()
         overhead = self._overheads.setdefault(table, PageOverhead(pages))
-        size += overhead.update(page_bytes=pages, footprint_bytes=size)
+        lowest = -namespaces.usage(PAGES).record_bytes // 2
+        size += overhead.update(page_bytes=pages, footprint_bytes=size, lowest_bytes=lowest)
         size -= sum([namespaces.usage(number).record_bytes for number in namespaces.dropped_with_keys()])
         caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
         slots = sum([hi - lo for lo, hi in replica.machine.ranges])
         evictable = {number: table.evictable_keys(number) for number in caches}
-        return _MeasuredState(replica, table, slots, size, pages, file_bytes, reusable, evictable)
+        return _MeasuredState(replica, table, slots, max(0, size), pages, file_bytes, reusable, evictable)
 
-    def _limit_disk(self, report: SpaceReport, states: dict[ShardId, _MeasuredState], file_bytes: int) -> None:
+    def _limit_disk(
+        self, report: SpaceReport, states: dict[ShardId, _MeasuredState], *, file_bytes: int, temporary_bytes: int
+    ) -> None:
         """Adds the limits for the disk and for each shard's size, and requests the compactions that a short disk needs.
-        `file_bytes` is the size of all databases.
+        `file_bytes` is the size of the databases that serve, and `temporary_bytes` that of all others.
         """
         storage = self._env.settings.storage
-        spare = self._spare_disk_bytes()
+        spare = self._spare_disk_bytes() + temporary_bytes
         # The log counts with its limit, whatever its present size. It needs four segments.
         log_bytes = min(storage.log_bytes_max, max((file_bytes + spare) // 4, 4 * storage.segment_bytes))
-        self._checkpointer.log_bytes_max = log_bytes
+        self._checkpointer.set_log_room(log_bytes)
         spare -= log_bytes
         space = file_bytes + max(0, spare)
-        largest = max(map(_file_bytes_without_quota, states.values()), default=0)
+        largest = max(map(_file_bytes_without_quota, states.values())) if len(states) > 1 else 0
         # A memtable's records may not be in the files yet, and evicting so few would not help a full disk.
-        measured = max(disk_budget(space, largest_file_bytes=largest), storage.memtable_bytes)
-        budget = self._disk.update(measured, used=report.used_bytes, now_ns=self._env.clock.monotonic_ns())
+        lasting = max(disk_budget(space, largest_file_bytes=largest), storage.memtable_bytes)
+        measured = min(lasting, max((space - temporary_bytes) * 7 // 8, storage.memtable_bytes))
+        now_ns = self._env.clock.monotonic_ns()
+        budget = self._disk.update(measured, used=report.used_bytes, now_ns=now_ns, lasting=lasting)
         _limit_bytes(report, "disk", budget, states)
         for shard, state in states.items():
             # A shard cannot use the free pages of another file. On a full disk, it needs more free pages of its own.
@@ -178,13 +213,22 @@ class SpaceLimiter:
                 # Writes stop at 90 %, where records in the memtable count twice.
                 _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})
             if state.evictable_keys and spare < space // 3:
-                self._maybe_shrink_file(state)
+                self._maybe_shrink_file(state, states)
 
-    def _maybe_shrink_file(self, state: _MeasuredState) -> None:
+    def _maybe_shrink_file(self, state: _MeasuredState, states: dict[ShardId, _MeasuredState]) -> None:
         """Gives the space of evicted keys back to the disk, once it is a quarter of the file."""
         env, machine = self._env, state.replica.machine
         gain_min = max(state.file_bytes // 4, env.settings.retained_bytes_min)
-        if state.file_bytes - state.used_bytes < gain_min or not env.timers.is_due(FULL_DISK_EVERY_TICKS):
+        if state.file_bytes - state.used_bytes < gain_min:
+            return
+        room = usable_bytes(env) - max(0, state.used_bytes - state.replica.state.state_copies.draft_bytes())
+        if room > 0:
+            # Caches stop growing by themselves. Other keys must leave room for the copy until it is complete.
+            growing = [each.replica for each in states.values() if each is not state and not _is_mostly_cache(each)]
+            ticks = COMPACTION_TICKS + state.used_bytes // COMPACTION_BYTES_PER_TICK
+            sharers = max(1, sum([not each.is_quiesced for each in growing]))
+            self._pacer.set_compaction_limits([(each, 1 + room // (ticks * sharers)) for each in growing])
+        if not env.timers.is_due(FULL_DISK_EVERY_TICKS):
             return
         # The copy may use the disk's reserve only if that is in use already.
         if state.reusable_bytes >= gain_min and state.page_bytes < (usable_bytes(env) or env.disk_free()):
@@ -214,7 +258,7 @@ class SpaceLimiter:
                 usage.keys * _memory_per_key(state.table, number)
                 for state in states.values()
                 for number, usage in state.table.usage.items()
-                if not state.table.namespaces.is_dropped(number)
+                if number != PAGES and not state.table.namespaces.is_dropped(number)
             ]
         )
         # The heap keeps the memory of removed keys, and new keys reuse it.
@@ -271,8 +315,15 @@ def _file_bytes_without_quota(state: _MeasuredState) -> int:
     return state.file_bytes * unlimited // max(1, sum(sizes.values()))
 
 
+def _is_mostly_cache(state: _MeasuredState) -> bool:
+    return 2 * sum(map(state.table.evictable_bytes, state.evictable_keys)) > state.used_bytes
+
+
 def _memory_per_key(table: KeyTable, namespace: int) -> int:
     """Estimates the mean bytes of memory that a key of the namespace takes, once its eviction order is complete."""
     used, policy = table.namespaces.usage(namespace), table.eviction_policies.get(namespace)
     for_ttls = table.expiries.of(namespace).memory_bytes() // used.keys if used.expiring else 0
-    return KEY_BYTES + for_ttls + (0 if policy is None else policy.queues.memory_per_key())
+    if for_pages := KEY_BYTES * table.namespaces.usage(PAGES).keys * used.record_bytes:
+        # The pages of collections are counted only for the whole shard, so its namespaces share them by size.
+        for_pages //= used.keys * sum([each.record_bytes for number, each in table.usage.items() if number != PAGES])
+    return KEY_BYTES + for_ttls + for_pages + (0 if policy is None else policy.queues.memory_per_key())

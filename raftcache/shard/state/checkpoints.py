@@ -105,7 +105,12 @@ class Checkpointer:
         self._closed = False
         self.checkpoints = 0
         self.log_bytes_max = env.settings.storage.log_bytes_max
-        """The size beyond which the log is compacted. The `SpaceLimiter` lowers it on a small disk."""
+        """The size beyond which the log is compacted."""
+        self._log_room_bytes: int | None = None
+
+    def set_log_room(self, room_bytes: int | None) -> None:
+        """Also compacts the log beyond `room_bytes`, which caches leave to it on a small disk. None ends that."""
+        self._log_room_bytes = room_bytes
 
     @property
     def running(self) -> bool:
@@ -117,6 +122,8 @@ class Checkpointer:
         oldest_owner = self._oldest_segment_owner()
         if oldest_owner is not None:
             self._compact(oldest_owner)
+        if self._log_room_bytes and self._wal.log_bytes - self._wal.bytes_needed() > self._log_room_bytes // 4:
+            self._log.housekeep()  # Within the next second, a fast client could fill a small disk.
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
             self._requested = {key: None for key in self._requested if key in self._replicas}
@@ -212,7 +219,7 @@ class Checkpointer:
 
     def _log_exceeds_limit(self) -> bool:
         """Returns whether the log exceeds `log_bytes_max`, not counting segments that can already be deleted."""
-        wal, bytes_max = self._wal, self.log_bytes_max
+        wal, bytes_max = self._wal, min(self.log_bytes_max, self._log_room_bytes or self.log_bytes_max)
         return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
 
     def _oldest_segment_owner(self) -> Replica | None:

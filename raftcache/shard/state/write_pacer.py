@@ -1,4 +1,4 @@
-"""Slows writes down if they would fill this node's disk before a snapshot or a backup is complete.
+"""Slows writes down if they would fill this node's disk before a snapshot, a backup or a compaction is complete.
 
 While a *transfer* reads a commit, every write to its shard takes new pages. A snapshot also keeps the log of the whole
 node from being deleted. For each of the two, a transfer has an *allowance*: the bytes that writes may still take. It
@@ -13,6 +13,7 @@ Rules of this file:
 """
 
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
@@ -117,6 +118,11 @@ class WritePacer:
         """The transfers, by their snapshot or their backup's id."""
         self._gates: dict[tuple[NodeId, Replica], PaceGate] = {}
         """The limits in force, by the node that has set them and the leader here."""
+        self._compaction_limits: list[tuple[Replica, int]] = []
+
+    def set_compaction_limits(self, limits: list[tuple[Replica, int]]) -> None:
+        """Limits these replicas to so many bytes of requests in each tick, until the next call."""
+        self._compaction_limits = limits
 
     def add_snapshot(self, replica: Replica, reader: SnapshotReader) -> None:
         """Paces writes for a snapshot until `remove`. The pacer may close `reader`.
@@ -150,19 +156,19 @@ class WritePacer:
     def tick(self) -> None:
         """Updates the allowances, and sends each shard's limit for the next tick to its leader."""
         self._gates = {key: gate for key, gate in self._gates.items() if gate.is_in_force()}
-        if not self._transfers:
+        if not self._transfers and not self._compaction_limits:
             return
         # A full node must still be able to send its data away.
         disk_room = max(usable_bytes(self._env), self._env.disk_free() // 8)
         streams = [each for transfer in self._transfers.values() for each in transfer.streams]
         sharers = len({each.replica for each in streams if each.stream.is_open and not each.replica.is_quiesced})
         limits: dict[NodeId, dict[ShardId, int]] = {}
-        for transfer in self._transfers.values():
-            for replica, limit in self._limits_for(transfer, disk_room, max(1, sharers)):
-                shard, leader = replica.shard, self._registry.known_leader(replica.shard)
-                if limit < UNLIMITED_BYTES and shard != CATALOG_SHARD and leader and not replica.is_quiesced:
-                    by_shard = limits.setdefault(leader, {})
-                    by_shard[shard] = min(limit, by_shard.get(shard, limit))
+        needed = [self._limits_for(transfer, disk_room, max(1, sharers)) for transfer in self._transfers.values()]
+        for replica, limit in chain(self._compaction_limits, *needed):
+            shard, leader = replica.shard, self._registry.known_leader(replica.shard)
+            if limit < UNLIMITED_BYTES and shard != CATALOG_SHARD and leader and not replica.is_quiesced:
+                by_shard = limits.setdefault(leader, {})
+                by_shard[shard] = min(limit, by_shard.get(shard, limit))
         for leader, by_shard in limits.items():
             self._env.rpc.call(leader, LIMIT_WRITES, (self._registry.node, by_shard), lambda _: None)
 

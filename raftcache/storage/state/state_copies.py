@@ -64,6 +64,7 @@ class StateCopies:
         """The streams that may be open, each with the database's `replaced_bytes()` counter at its commit."""
         self._drafts = 0
         """Counts the snapshot files created so far, to give each a unique name."""
+        self._last_draft: SnapshotDraft | None = None
         self._incoming: IncomingSnapshotFile | None = None
         """The most recent incoming snapshot, whether it is finished or not."""
         self._received: list[SnapshotFile] = []
@@ -74,6 +75,12 @@ class StateCopies:
         """The open streams, each of which retains a commit."""
         self._streams = {stream: replaced for stream, replaced in self._streams.items() if stream.is_open}
         return list(self._streams)
+
+    def draft_bytes(self) -> int:
+        """Returns the size of the snapshot or compact copy that is neither installed nor deleted yet, or 0."""
+        if self._last_draft is not None and not self._disk.exists(self._last_draft.path):
+            self._last_draft = None
+        return 0 if self._last_draft is None else self._last_draft.size
 
     def retained_by(self, stream: CommitStream) -> int:
         """Returns the bytes of old pages that cannot be reused while `stream` is open. Raises: `StateLost`."""
@@ -201,9 +208,10 @@ class StateCopies:
         self._drafts += 1
         try:
             self._require_space(size + reserve)
-            return SnapshotDraft(self._disk, f"{self._directory}/snapshot-{self._drafts}")
+            self._last_draft = draft = SnapshotDraft(self._disk, f"{self._directory}/snapshot-{self._drafts}")
         except OSError as error:
             raise storage_error(error, action=f"a snapshot in {self._directory}") from error
+        return draft
 
     def _complete(
         self, draft: SnapshotDraft, seal: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot

@@ -14,21 +14,27 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.shard.cache import space_budgets
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
+from raftcache.statemachine.collections.collection import new_collection
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.statemachine.operations import Put, PutCollection, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
-from tests.framework.nodes.replica_state import restart_verifying
+from tests.framework.nodes.replica_state import checkpoint, restart_verifying
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port
 from tests.framework.processes.redis_ports import port_of
 from tests.framework.resources import memory_limit, small_disk
 from tests.framework.settings import with_settings
+from tests.framework.statemachine.collections import StoredCollection
 
 VALUE = bytes(4000)
 DISK_BYTES = 1200 << 10
 """With a quarter for the log, this leaves space for about 220 values."""
 ABOUT_HALF = range(90, 125)
+TWO_THIRDS = range(135, 150)
 
 
 class SmallNodes:
@@ -59,16 +65,41 @@ class SmallNodes:
                 self.small.disk_free = self.nodes.settings.storage.disk_free_bytes_min + self.disk_bytes - taken
             self.nodes.tick()
 
-    def write(self, name: str, keys: int, *, ttl_ms: int = 0) -> int:
+    def write(self, name: str, keys: int, *, ttl_ms: int = 0, per_tick: int = 2) -> int:
         """Writes new keys, none of which may be refused, and returns how many the namespace then has."""
         number = self.nodes[1].engine.metadata.namespaces.named(name).number
-        for _ in range(keys // 2):
-            puts = [Put(b"%06d" % next(self._keys), VALUE, ttl_ms=ttl_ms, namespace=number) for _ in range(2)]
+        for _ in range(keys // per_tick):
+            puts = [Put(b"%06d" % next(self._keys), VALUE, ttl_ms=ttl_ms, namespace=number) for _ in range(per_tick)]
             asked = [self.nodes.ask(self.nodes[1], put, run=False) for put in puts]
             self.tick(1)
-            self.nodes.until(lambda asked=asked: all(each.replies for each in asked), "the replies")
-            assert [WriteResult] * 2 == [type(each.result) for each in asked]
+            while not all(each.replies for each in asked):
+                self.tick(1)
+            assert [WriteResult] * per_tick == [type(each.result) for each in asked]
         return self.keys(name)
+
+    def write_hashes(self, name: str, keys: int, *, fields: int) -> int:
+        """Like `write`, for hashes with values of 100 bytes."""
+        number = self.nodes[1].engine.metadata.namespaces.named(name).number
+        for _ in range(keys):
+            key = b"%016d" % next(self._keys)
+            collection = new_collection(ValueType.HASH, key, StoredCollection(ValueType.HASH, 1024), 1024)
+            for field in range(fields):
+                FieldMap(collection).put(b"%d" % field, bytes(100))
+            encoded = collection.encode()
+            put = PutCollection(key, encoded.root, encoded.spliced, namespace=number)
+            assert self.nodes.ask(self.nodes[1], put).result.succeeded
+            self.tick(3)
+        return self.keys(name)
+
+    def begin_arrival(self) -> IncomingSnapshotFile:
+        """Gives the small node an unfinished snapshot, which takes as much space as its state."""
+        state = self.small.replica().state
+        with contextlib.closing(state.open_snapshot()) as reader:
+            incoming = state.state_copies.begin_incoming(reader.meta, size=reader.size)
+            while chunk := reader.chunk():
+                incoming.add(chunk)
+        self.disk_bytes -= reader.size
+        return incoming
 
     def keys(self, name: str) -> int:
         self.tick(25)
@@ -129,7 +160,7 @@ def test_the_smallest_node_decides_even_as_a_follower_that_is_down() -> None:
     cluster = SmallNodes(3)
     cluster.create("cache")
     held = cluster.write("cache", 200)
-    assert held in ABOUT_HALF
+    assert held in TWO_THIRDS
     assert ["disk of n3"] == cluster.causes("cache")
     cluster.small.crash()
     assert held == cluster.write("cache", 20)
@@ -169,7 +200,7 @@ def test_the_node_with_the_least_memory_decides() -> None:
 @pytest.mark.slow
 def test_only_a_lasting_shortage_shrinks_a_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     """A foreign file costs no keys at first, also across a restart. Later the cache shrinks, but not to nothing."""
-    cluster = SmallNodes()
+    cluster = SmallNodes(shards=2)
     cluster.create("cache")
     held = cluster.write("cache", 160)
     cluster.disk_bytes = DISK_BYTES * 2 // 3
@@ -183,11 +214,97 @@ def test_only_a_lasting_shortage_shrinks_a_cache(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-def test_a_quota_beyond_the_disk_takes_two_thirds() -> None:
-    """A cache whose quota does not fit evicts too, but leaves no room for a copy of its shard."""
+@pytest.mark.parametrize(
+    ("shards", "quota", "held"), [(1, 0, TWO_THIRDS), (2, 1 << 40, TWO_THIRDS), (2, 0, ABOUT_HALF)]
+)
+def test_a_cache_leaves_room_for_a_copy_only_for_other_shards(shards: int, quota: int, held: range) -> None:
+    """They get its space only by a compaction. A cache whose quota does not fit evicts too, but leaves no such room."""
+    cluster = SmallNodes(shards=shards)
+    cluster.create("cache", bytes_max=quota)
+    assert cluster.write("cache", 220) in held
+
+
+@pytest.mark.slow
+def test_an_arriving_snapshot_costs_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds however long it takes, and even if it fills the disk."""
+    monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
     cluster = SmallNodes()
-    cluster.create("cache", bytes_max=1 << 40)
-    assert 135 < cluster.write("cache", 220) < 150
+    cluster.create("cache")
+    held = cluster.write("cache", 160)
+    cluster.begin_arrival()
+    cluster.tick(40)
+    assert held == cluster.keys("cache")
+
+
+@pytest.mark.slow
+def test_a_shortage_is_not_applied_at_once_to_a_state_that_arrives() -> None:
+    """While the replica had no state, the low budget was enough for all that the node stored."""
+    cluster = SmallNodes(3)
+    cluster.create("cache")
+    held = cluster.write("cache", 90)
+    cluster.disk_bytes = DISK_BYTES * 5 // 8
+    cluster.tick(20)
+    cluster.small.engine.lifecycle.restart(cluster.small.replica(), "a test")
+    cluster.small.engine.space_limiter.tick()
+    cluster.tick(30)
+    assert held == cluster.keys("cache")
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_the_pages_of_collections_count_as_memory_of_their_keys() -> None:
+    """Hashes of about ten pages each are evicted only as far as needed, although their pages alone exceed the budget."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster.disk_bytes *= 100
+    cluster.create("cache", Eviction.NONE)
+    cluster.write_hashes("cache", 25, fields=70)
+    administer(cluster.nodes, cluster.admin.change("cache", NamespaceChange(eviction=Eviction.LRU)))
+    cluster.tick(30)
+    assert 15 <= cluster.keys("cache") < 25
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_collections_count_for_the_disk_space_that_they_take() -> None:
+    """A quota charges them half as much again."""
+    cluster = SmallNodes()
+    cluster.create("cache")
+    cluster.write_hashes("cache", 20, fields=100)
+    checkpoint(cluster.nodes, cluster.small)
+    cluster.tick(10)
+    counted = cluster.small.engine.space_limiter.own_report().used_bytes
+    assert cluster.small.replica().state.space()[0] == pytest.approx(counted, rel=0.1)
+
+
+@pytest.mark.slow
+def test_limits_keep_up_with_a_writer_that_could_fill_the_disk_in_two_seconds() -> None:
+    """Each of the empty shards may at first use the whole budget."""
+    cluster = SmallNodes(shards=4, memtable_bytes=128 << 10)
+    cluster.disk_bytes *= 8
+    administer(cluster.nodes, cluster.admin.create("cache", NamespaceChange(eviction=Eviction.LRU)))
+    cluster.tick(30 - cluster.small.server.env.timers.now % 10)
+    cluster.write("cache", 2400, per_tick=100)
+    assert "disk_low" not in cluster.small.observer.names()
+
+
+@pytest.mark.slow
+def test_other_keys_wait_for_the_compaction_of_a_cache() -> None:
+    """At their full speed they would fill the disk first, and be refused."""
+    cluster = SmallNodes(shards=2)
+    cluster.disk_bytes *= 4
+    cluster.create("cache")
+    cluster.create("kept", Eviction.NONE)
+    cluster.write("cache", 480, per_tick=16)
+    assert 640 == cluster.write("kept", 640, per_tick=16)
+    assert "disk_low" not in cluster.small.observer.names()
+
+
+def test_a_node_without_caches_leaves_the_limit_of_its_log_alone() -> None:
+    """The limit that a small disk needs is a second one."""
+    cluster = SmallNodes()
+    cluster.small.engine.checkpointer.log_bytes_max = 1
+    cluster.tick(10)
+    assert 1 == cluster.small.engine.checkpointer.log_bytes_max
 
 
 @pytest.mark.slow
@@ -211,7 +328,7 @@ def test_a_second_cache_gets_its_half_from_the_file_of_another_shard() -> None:
     cluster.write("first", 160)
     for _ in range(12):
         second = cluster.write("second", 8)
-    assert 45 < cluster.keys("first") <= second
+    assert 45 < cluster.keys("first") <= second + 1
     assert "state_compacted" in cluster.small.observer.names()
 
 
