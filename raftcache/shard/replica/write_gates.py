@@ -130,8 +130,11 @@ class PaceGate(WriteGate):
         """The last write that was counted. A gate is asked about the same write more than once."""
 
     def allow(self, size: int) -> None:
-        """Replaces the limit by `size` bytes of requests. The last write that passes may exceed it."""
-        self._bytes_left, self._end_tick = size, self._timers.now + PACE_TICKS
+        """Replaces the limit by `size` bytes of requests. The last write that passes may exceed it, and then
+        uses up as many as `PACE_TICKS` of the next limits.
+        """
+        debt = max(0, min(-self._bytes_left, PACE_TICKS * size))
+        self._bytes_left, self._end_tick = max(0, size) - debt, self._timers.now + PACE_TICKS
 
     def is_in_force(self) -> bool:
         return self._timers.now < self._end_tick and self._raft.role is RaftRole.LEADER

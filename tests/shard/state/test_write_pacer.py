@@ -265,3 +265,10 @@ def test_deleted_values_take_no_allowance(nodes: BusyCluster) -> None:
     checkpoint(nodes, nodes.follower)
     nodes.tick(2)
     assert not read()[1]
+
+
+@pytest.mark.slow
+def test_write_above_the_limit_uses_up_the_next_ones(nodes: BusyCluster) -> None:
+    """Otherwise one write would pass in every tick, however large it is."""
+    limit = nodes.follower.node, {SHARD: 300}
+    assert 2 <= sum((nodes.leader.engine.write_pacer.on_limit(limit), nodes.load())[1] for _ in range(12)) <= 4
