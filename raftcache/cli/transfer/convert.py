@@ -49,10 +49,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
         if len(old) > NAMESPACE_NAME_BYTES_MAX:
             raise CliError(f"the original would become {old}, which is too long a name", code=ExitCode.USAGE)
-        make_room = f"add space, or shrink it to under half with `raftcache namespace set {name} --max-bytes SIZE`"
-        if original.limited_by:
-            message = f"a copy of {name} would evict its keys, for lack of space: {', '.join(original.limited_by)}"
-            raise CliError(message, code=ExitCode.PRECONDITION, hint=make_room)
+        _check_space(original)
         temporary = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
         try:
             note(f"copying the keys into {temporary}")
@@ -71,7 +68,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
         except (CliError, RaftCacheError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
-                kept += f", unless it has evicted some to make room for the copy (then {make_room})"
+                kept += ", unless it has evicted some to make room for the copy"
             note(f"namespace {name} has {kept}; `raftcache namespace list` shows its kind")
             drop_temporary_namespace(admin, temporary)
             raise
@@ -95,14 +92,22 @@ def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None
 
 
 def _while_copy_fits(admin: AdminClient, name: str, lines: Iterable[_T]) -> Iterator[_T]:
-    """Yields `lines`. Raises `CliError` once the namespace nears a space limit, where its copy would make it evict."""
+    """Yields `lines`, and calls `_check_space` every now and then."""
     clock, due_ns = SystemClock(), 0
     for line in lines:
         if (began_ns := clock.monotonic_ns()) >= due_ns:
             admin.restart_deadline()
-            if causes := ", ".join(admin.namespaces(name)[0].limited_by):
-                hint = f"add space, or halve the cache with `raftcache namespace set {name} --max-bytes SIZE`"
-                raise CliError(f"a copy of {name} does not fit: {causes}", code=ExitCode.PRECONDITION, hint=hint)
+            _check_space(admin.namespaces(name)[0])
             # The request waits for a paused node, and must not take most of the time.
             due_ns = began_ns + max(CHECK_SPACE_EVERY_NS, 5 * (clock.monotonic_ns() - began_ns))
         yield line
+
+
+def _check_space(namespace: admin_pb2.Namespace) -> None:
+    """Raises `CliError` if the namespace nears a space limit, where its copy would make it evict."""
+    if namespace.limited_by:
+        message = (
+            f"a copy of {namespace.name} would evict its keys, for lack of space: {', '.join(namespace.limited_by)}"
+        )
+        hint = f"add space, or shrink it to under half with `raftcache namespace set {namespace.name} --max-bytes SIZE`"
+        raise CliError(message, code=ExitCode.PRECONDITION, hint=hint)
