@@ -205,10 +205,12 @@ class SpaceLimiter:
         now_ns = self._env.clock.monotonic_ns()
         budget = self._disk.update(measured, used=report.used_bytes, now_ns=now_ns, lasting=lasting)
         _limit_bytes(report, "disk", budget, states)
+        is_delayed = budget > lasting and usable_bytes(self._env) + temporary_bytes > storage.segment_bytes
         for shard, state in states.items():
             # A shard cannot use the free pages of another file. On a full disk, it needs more free pages of its own.
             reachable = state.file_bytes + max(spare, -state.file_bytes // 8)
-            _limit_bytes(report, "disk", max(reachable * 7 // 8, storage.memtable_bytes), {shard: state})
+            kept = max(storage.memtable_bytes, state.used_bytes if is_delayed else 0)
+            _limit_bytes(report, "disk", max(reachable * 7 // 8, kept), {shard: state})
             if storage.shard_bytes_max:
                 # Writes stop at 90 %, where records in the memtable count twice.
                 _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})

@@ -225,6 +225,19 @@ def test_a_cache_leaves_room_for_a_copy_only_for_other_shards(shards: int, quota
 
 
 @pytest.mark.slow
+def test_a_foreign_file_that_nearly_fills_the_disk_costs_no_keys_at_first() -> None:
+    """It takes the space that is set aside for the log."""
+    cluster = SmallNodes()
+    cluster.create("cache")
+    held = cluster.write("cache", 100)
+    checkpoint(cluster.nodes, cluster.small)
+    cluster.small.engine.compactor.request(cluster.small.replica())
+    cluster.tick(60)
+    cluster.disk_bytes = file_bytes(cluster.small) + cluster.small.engine.wal.log_bytes + (40 << 10)
+    assert held == cluster.keys("cache")
+
+
+@pytest.mark.slow
 def test_an_arriving_snapshot_costs_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """That holds however long it takes, and even if it fills the disk."""
     monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
