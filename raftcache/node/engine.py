@@ -166,7 +166,7 @@ class Engine:
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.flusher = Flusher(env, self.registry, self.lifecycle)
-        self.write_pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
+        self.write_pacer = pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
         self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
         self.snapshots = SnapshotTransfers(
             env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
@@ -176,9 +176,7 @@ class Engine:
         self.checkpointer = Checkpointer(
             env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
         )
-        self.space_limiter = SpaceLimiter(
-            env, self.registry, self.wal, self.checkpointer, self.compactor, self.write_pacer
-        )
+        self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
         self.evictions = Evictor(
             env,
             self.registry,
