@@ -17,6 +17,8 @@ from raftcache.storage.state.manifest import Checkpoint
 
 READ_BYTES = 256 << 10
 """About the most bytes in one piece. Sending them takes the event loop a few tenths of a millisecond."""
+PLAIN_BYTES = 1 << 20
+"""About the most bytes of the commit in one piece. A client with a rate limit pauses for them, and must not seem stalled."""
 
 
 class LmdbExport:
@@ -35,13 +37,12 @@ class LmdbExport:
 
     def read(self, timeout_ms: int) -> ExportPiece:
         with self._lock:
-            if not self._closed:
+            if not self._closed and not self._has_frame():
                 self._receive(timeout_ms)
         piece, parts = ExportPiece(), []
-        while len(self._frames) >= FRAME.size:
+        while self._has_frame() and piece.read_bytes < PLAIN_BYTES:
             kind, size, read_bytes = FRAME.unpack_from(self._frames)
-            if len(self._frames) < (end := FRAME.size + size):
-                break
+            end = FRAME.size + size
             data = bytes(self._frames[FRAME.size : end])
             del self._frames[:end]
             piece.read_bytes += read_bytes
@@ -53,6 +54,10 @@ class LmdbExport:
                 parts.append(data)
         piece.data = b"".join(parts)
         return piece
+
+    def _has_frame(self) -> bool:
+        buffered = len(self._frames) - FRAME.size
+        return buffered >= 0 and buffered >= int(FRAME.unpack_from(self._frames)[1])
 
     def _receive(self, timeout_ms: int) -> None:
         """Appends the next bytes to `_frames`. A caller that may wait needs no child process for a small commit."""

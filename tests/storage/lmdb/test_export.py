@@ -79,6 +79,20 @@ def test_backup_of_a_half_written_memtable_equals_that_of_the_flushed_state(home
     assert (expected, expected[100:]) == (rest_of(reader, 0), rest_of(reader, 100))
 
 
+def test_compressible_values_are_read_in_small_steps(home: Home) -> None:
+    """A client's rate limit counts plain bytes. After a large step it would pause so long that it seems stalled."""
+    replica = Replica(home).bootstrap()
+    replica.put_many({b"%d" % number: bytes(100_000) for number in range(60)})
+    replica.checkpoint()
+    reader = replica.store.state_copies.open_backup()
+    first = reader.read(0)
+    reader._export._child._process.wait()
+    before = reader.read_bytes
+    first += reader.read(len(first))
+    assert reader.read_bytes - before < 2 << 20
+    assert b"".join(pack(replica.records)) == first + rest_of(reader, len(first))
+
+
 def test_the_reader_of_a_damaged_copy_is_told_why(home: Home) -> None:
     """Neither a snapshot nor a backup stream reaches its end."""
     replica = filled(home)
