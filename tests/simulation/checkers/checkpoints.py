@@ -103,14 +103,17 @@ class CheckpointChecker:
         return pages
 
     def overdue(self) -> list[str]:
-        """Returns a message for each replica whose retained commits hold more bytes than make a checkpoint due."""
+        """Returns a message for each replica whose retained commits hold more bytes than make a checkpoint due. A
+        backup copy does not count, because an abandoned one is kept for longer than a run lasts.
+        """
         engine, found = self._node.engine, []
         for replica in engine.replicas.values() if engine is not None else ():
             live = replica.state._live
             if engine is not None and replica.state._records is not None and isinstance(live, PagedEngine):
                 limit = max(engine.settings.retained_bytes_min, live.space()[0] // RETAINED_DIVISOR)
-                if live.retained_bytes() > limit:
-                    found.append(f"replica {replica.replica_id} retains {live.retained_bytes()} bytes, at most {limit}")
+                has_copy = any(each.replica is replica and each.is_retained for each in engine.backups._held.values())
+                if (retained := replica.state.retained_bytes() if has_copy else live.retained_bytes()) > limit:
+                    found.append(f"replica {replica.replica_id} retains {retained} bytes, at most {limit}")
         return found
 
     def is_intact(self, directory: str) -> bool:
