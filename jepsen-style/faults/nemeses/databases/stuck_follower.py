@@ -13,10 +13,10 @@ from faults.system.cluster import ClusterUnavailable
 from faults.system.disks import Loop
 
 DATABASE = 4
-VALUES, VALUE_BYTES = 40, 500_000
+VALUES, VALUE_BYTES = 80, 500_000
 FREE_BYTES = 32 << 20
 """The space that is left on each disk. It is twice the runner's `storage.disk_free_bytes_min`, so no node reports a full
-disk, but a snapshot of the values does not fit.
+disk. A snapshot of the values does not fit, unless the follower has older ones to discard.
 """
 COMPACTION_SECONDS = 3.0
 """How long the nodes get to delete their old log segments, which would otherwise free space later."""
