@@ -14,6 +14,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.ids import Index, NodeId, ShardId
+from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.settings import EngineSettings
 from tests.framework.settings import with_settings
 from tests.simulation.checkers.convergence import run_until
@@ -216,3 +217,17 @@ def test_a_wall_clock_that_is_set_back_stays_after_1970() -> None:
     for node in World(1, calm_plan(EngineSettings())).nodes.values():
         node.clock.jump_wall_ms(-24 * HOUR_MS)
         assert node.clock.wall_ms() > 0
+
+
+def test_an_abandoned_backup_copy_is_no_overdue_checkpoint() -> None:
+    """A backup copy may retain more than a checkpoint. The checker reports one that its node has lost track of."""
+    world = started(calm_plan(with_settings(EngineSettings(), retained_bytes_min=1)))
+    node = follower_of(world)
+    backups, replica = node.engine.backups, node.engine.local(SHARD)
+    advance_until(world, lambda: backups.on_make(MakeBackupCopyRequest(1, SHARD, index_min=1)).copy)
+    write(world, 20)
+    world.run_until(world.now_ns + 5_000 * NS_PER_MS)
+    assert [] == node.checkpoints.overdue()
+    backups._held.clear()
+    (problem,) = node.checkpoints.overdue()
+    assert problem.startswith(f"replica {replica.replica_id} retains")
