@@ -40,6 +40,7 @@ BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_SAMPLE = 100, 8, 400
 RESTART_KEYS = 300_000
 NEW_KEYS = 1_000_000
 REDIS_LOADS = {
+    "GET": replace(BY_NAME["get-50"], keys=10_000, seconds=1),
     "SET": replace(BY_NAME["set-50"], keys=10_000, seconds=1),
     "HSET": replace(BY_NAME["set-50"], operation="hset", keys=10_000, seconds=1),
     "EVALSHA": replace(BY_NAME["lua-spread"], seconds=1),
