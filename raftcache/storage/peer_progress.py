@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 from raftcache.ids import NodeId
 from raftcache.storage.boot_ids import DiskProgress
-from raftcache.storage.fs.disk import Disk, DiskFile
+from raftcache.storage.fs.disk import PAGE_BYTES, Disk, DiskFile
 
 PEER_PROGRESS = "peer-progress"
 
@@ -44,6 +44,7 @@ class PeerProgressFile:
         with suppress(OSError):
             self._file = disk.open(self._path, create=True)
             content = self._file.pread(self._file.size(), 0)
+        self._content = bytearray(content) + bytes(-len(content) % PAGE_BYTES)
         for offset in range(0, len(content), _RECORD_BYTES):
             fields = content[offset : offset + _FIELDS.size]
             if content[offset + _FIELDS.size : offset + _RECORD_BYTES] == _CRC.pack(crc32c(fields)):
@@ -51,15 +52,19 @@ class PeerProgressFile:
                 self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
     def write(self, node: NodeId, progress: DiskProgress) -> None:
-        """Writes the record of the peer `node` to the page cache."""
+        """Writes the record of the peer `node` to the page cache. It writes the whole page, so it needs no read."""
         if self._file is None:
             return
         if node not in self._offsets:
             self._offsets[node] = max(self._offsets.values(), default=-_RECORD_BYTES) + _RECORD_BYTES
-        fields = _FIELDS.pack(node, *progress)
+        fields, offset = _FIELDS.pack(node, *progress), self._offsets[node]
+        if offset == len(self._content):
+            self._content += bytes(PAGE_BYTES)
+        self._content[offset : offset + _RECORD_BYTES] = fields + _CRC.pack(crc32c(fields))
+        start = offset - offset % PAGE_BYTES
         # Not `suppress`, which takes as long as the write.
         try:
-            self._file.pwrite(fields + _CRC.pack(crc32c(fields)), self._offsets[node])
+            self._file.pwrite(self._content[start : start + PAGE_BYTES], start)
         except OSError:
             pass
 

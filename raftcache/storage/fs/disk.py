@@ -24,6 +24,11 @@ from raftcache.errors import Corruption
 
 Buffer = bytes | bytearray | memoryview
 
+PAGE_BYTES = 4096
+"""The unit in which the kernel reads a file, or fails to read it. A write to only a part of a page that is not cached
+waits until that page has been read.
+"""
+
 ZERO_FILL_CHUNK_BYTES = 1 << 20
 """Zeros are written and synced in pieces of this size, so that filling a segment never queues more than about 10 ms
 of writes (at 100 MB/s) ahead of the log's own fdatasync.

@@ -32,7 +32,7 @@ from typing import NoReturn, assert_never
 from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.raft.log_repair import LogEnd
-from raftcache.storage.fs.disk import Disk
+from raftcache.storage.fs.disk import PAGE_BYTES, Disk
 from raftcache.storage.wal.format import (
     BATCH_ALIGNMENT,
     BATCH_MAGIC_BYTES,
@@ -73,9 +73,6 @@ from raftcache.storage.wal.segment import (
 
 _MAGIC_OFFSET = 4
 """The offset of the magic number within a batch."""
-
-PAGE_BYTES = 4096
-"""The unit in which the kernel reads a file, or fails to read it."""
 
 ADVICE = (
     "This node refuses to start rather than forget what it acknowledged. If the disk is sound and an intact copy of the "

@@ -26,7 +26,7 @@ from typing import NoReturn
 from raftcache.config.settings import StorageSection
 from raftcache.errors import StorageFull
 from raftcache.ids import ClusterId, NodeId
-from raftcache.storage.fs.disk import Disk
+from raftcache.storage.fs.disk import PAGE_BYTES, Disk
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
     NO_POSITION,
@@ -329,16 +329,21 @@ class SegmentedLog:
             sequence=self._sequence,
             synced_upto=self.synced,
         )
+        size = len(framed)
+        end = offset + size
+        if size > -offset % PAGE_BYTES:
+            # The batch ends in a new page, which may have been evicted. Writing its zeros again saves reading them.
+            framed += bytes(min(-end % PAGE_BYTES, segment.size - end))
         if not self._unsynced or self._unsynced[-1] is not segment:
             self._unsynced.append(segment)
         try:
             segment.file.pwrite(framed, offset)
         except OSError as error:
             self._fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
-        self.offset = segment.used = offset + len(framed)
-        self._unsynced_bytes += len(framed)
+        self.offset = segment.used = end
+        self._unsynced_bytes += size
         self.stats.batches += 1
-        self.stats.bytes += len(framed)
+        self.stats.bytes += size
 
     def _switch_segment(self) -> None:
         """Makes the next spare the current segment, and writes the record that every segment begins with."""
