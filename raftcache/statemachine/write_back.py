@@ -1,7 +1,8 @@
 """Writes what a state machine has changed from memory to its store, in short steps.
 
 The stored records are a consistent state only right after a flush. Between flushes they mix old and new records, and
-only this process may use them.
+only this process may use them. The stored `AppliedState` is deleted before the first write, so that such a mix cannot be
+loaded.
 """
 
 from dataclasses import dataclass
@@ -97,6 +98,7 @@ class WriteBack:
     def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
         """Starts a flush at `position` by freezing the memtable, the hashes and the sessions. `state` is written last."""
         self._freeze()
+        self._records.stored.delete(STATE_KEY)  # A session that changes is written at once, even before the first step.
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush(self._records.stored)
         self._flushing = position, state
@@ -122,6 +124,7 @@ class WriteBack:
         """
         records = self._records
         if self._is_first_step and self._flushing is None:
+            records.stored.delete(STATE_KEY)
             self._keys.hashes.delete_stored_pages(records.stored)
         self._is_first_step = False
         if records.frozen:
@@ -141,9 +144,7 @@ class WriteBack:
             self.store_some()
 
     def _freeze(self) -> None:
-        """Freezes the memtable, and deletes the stored `AppliedState`, so that a half-written store cannot be loaded."""
         assert not self.storing, "earlier records are not stored yet"
-        self._records.stored.delete(STATE_KEY)
         self._keys.fingerprints.forget_removals()
         self.flushed = None
         self._records.freeze()
