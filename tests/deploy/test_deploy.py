@@ -15,11 +15,9 @@ import yaml
 
 from raftcache.config.load import load
 from raftcache.config.ports import advertised
-from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
+from tests.framework.deploy_tools import BIN, DEPLOY, TOP, UNIT, directives_of_the_unit, run
 from tests.framework.network.admin_port import node_pages, serving
 from tests.framework.network.certificates import Authority
-
-UNIT = DEPLOY / "raftcache.service"
 
 # What Docker Compose and the image set for every node.
 IMAGE = {"STATE_DIRECTORY": "/var/lib/raftcache"}
@@ -67,14 +65,6 @@ def test_the_unit_speaks_of_readiness_exactly_if_the_server_does() -> None:
     servers = [path for path in (TOP / "raftcache" / "server").rglob("*.py") if path.name != "systemd.py"]
     told = any(re.search(r"import systemd|system\.systemd|systemd\.notify", path.read_text()) for path in servers)
     assert told == ("Type=notify" in UNIT.read_text()), "set Type=notify and WatchdogSec= in deploy/raftcache.service"
-
-
-def directives_of_the_unit() -> dict[str, list[str]]:
-    """The values of each directive."""
-    found: dict[str, list[str]] = {}
-    for name, value in re.findall(r"^(\w+)=(.*)$", UNIT.read_text(), flags=re.MULTILINE):
-        found.setdefault(name, []).append(value)
-    return found
 
 
 def environment_of_the_unit() -> dict[str, str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.framework.deploy_tools import BIN, DEPLOY, run
+from tests.framework.deploy_tools import BIN, directives_of_the_unit, run
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -49,6 +49,6 @@ def test_the_unit_allows_the_system_calls_of_a_node(tmp_path: Path) -> None:
         assert 0 == node.stop()
 
     made = set(re.findall(r"^\d+ +(\w+)\(", trace.read_text(), re.MULTILINE))
-    (allowed,) = re.findall(r"^SystemCallFilter=(.*)", (DEPLOY / "raftcache.service").read_text(), re.MULTILINE)
+    (allowed,) = directives_of_the_unit()["SystemCallFilter"]
     assert {"fdatasync", "mincore", "prctl"} <= made
     assert set() == made - expand(allowed.split())
