@@ -52,7 +52,7 @@ class PeerProgressFile:
                 self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
     def write(self, node: NodeId, progress: DiskProgress) -> None:
-        """Writes the record of the peer `node` to the page cache. It writes the whole page, so it needs no read."""
+        """Writes the record of the peer `node` to the page cache."""
         if self._file is None:
             return
         if node not in self._offsets:
@@ -61,6 +61,7 @@ class PeerProgressFile:
         if offset == len(self._content):
             self._content += bytes(PAGE_BYTES)
         self._content[offset : offset + _RECORD_BYTES] = fields + _CRC.pack(crc32c(fields))
+        # The whole page is written, because the kernel would first read an evicted page to change a part of it.
         start = offset - offset % PAGE_BYTES
         # Not `suppress`, which takes as long as the write.
         try:
