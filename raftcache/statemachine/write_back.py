@@ -98,9 +98,8 @@ class WriteBack:
     def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
         """Starts a flush at `position` by freezing the memtable, the hashes and the sessions. `state` is written last."""
         self._freeze()
-        self._records.stored.delete(STATE_KEY)  # A session that changes is written at once, even before the first step.
         self._keys.hashes.begin_flush()
-        self._sessions.begin_flush(self._records.stored)
+        self._sessions.begin_flush()
         self._flushing = position, state
 
     def request_pages(self, records_max: int) -> int:
@@ -123,15 +122,16 @@ class WriteBack:
         caller must commit the writes.
         """
         records = self._records
-        if self._is_first_step and self._flushing is None:
+        if self._is_first_step:
             records.stored.delete(STATE_KEY)
-            self._keys.hashes.delete_stored_pages(records.stored)
-        self._is_first_step = False
+            if self._flushing is None:
+                self._keys.hashes.delete_stored_pages(records.stored)
+            self._is_first_step = False
         if records.frozen:
             return records.write_back(records_max, bytes_max)
         if self._flushing is not None:
             stored = records.stored
-            if self._keys.hashes.flush_some(stored, STORE_PAGES) and self._sessions.flush_some(STORE_SESSIONS):
+            if self._keys.hashes.flush_some(stored, STORE_PAGES) and self._sessions.flush_some(stored, STORE_SESSIONS):
                 self.flushed, state = self._flushing
                 self._flushing = None
                 state.session_hash_bytes = self._sessions.flushed_hash().to_bytes(HASH_BYTES)

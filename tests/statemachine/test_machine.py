@@ -502,10 +502,11 @@ def test_an_emptied_shard_has_the_hash_of_a_new_one(shard: Shard) -> None:
 def test_freezing_the_memtable_leaves_the_store_alone(shard: Shard) -> None:
     """Only the steps may write, because only their pages are requested first."""
     shard.one(Put(b"k", b"1"))
-    shard.machine.flush()
-    before = list(shard.records.scan(b"", None))
-    shard.machine.write_back.begin_storing()
-    assert before == list(shard.records.scan(b"", None))
+    for begin in (shard.machine.begin_flush, shard.machine.write_back.begin_storing):
+        records = shard.records
+        before = list(records.scan(b"", None))
+        begin()
+        assert before == list(records.scan(b"", None))
 
 
 def test_half_stored_records_cannot_be_loaded() -> None:
@@ -514,13 +515,9 @@ def test_half_stored_records_cannot_be_loaded() -> None:
     shard = Shard(records=records)
     machine = shard.machine
     shard.run(*(Put(b"%d" % number, b"1") for number in range(20)))
-
-    def store_one_record() -> None:
-        machine.write_back.begin_storing()
-        machine.write_back.store_some(1)
-
-    for begin in (machine.begin_flush, store_one_record, machine.begin_flush):
+    for begin in (machine.begin_flush, machine.write_back.begin_storing, machine.begin_flush):
         begin()
+        machine.write_back.store_some(1)
         shard.run(Put(b"meanwhile", b"1"), Put(b"meanwhile too", b"1"))
         assert machine.write_back.storing
         while machine.write_back.storing:

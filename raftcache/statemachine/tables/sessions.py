@@ -181,11 +181,9 @@ class SessionTable:
         """The hash of each session's stored record, by session id."""
         self._hash = 0
         self._unwritten: dict[int, None] = {}
-        """The ids of the sessions that the current flush has yet to write. One that is about to change is written
-        first, so that the flush stores it as it was when the flush began.
-        """
-        self._records: Records | None = None
-        """The store that the current flush writes to."""
+        """The ids of the sessions that the current flush has yet to write."""
+        self._frozen: dict[int, bytes | None] = {}
+        """The records of those that have changed since the flush began, as they were then. None means no record."""
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -498,8 +496,7 @@ class SessionTable:
     def _use(self, session: ShardSession) -> None:
         """Marks a session as the most recently used one, and as changed since the last flush."""
         session_id = session.id
-        if session_id in self._unwritten:
-            self._write(session_id)
+        self._freeze(session_id)
         own = self._by_owner[session.owner]
         del own[session_id]
         own[session_id] = session
@@ -507,11 +504,8 @@ class SessionTable:
         self._touched[session_id] = None
 
     def _remove(self, session_id: int) -> None:
-        """Removes a session from memory; the next flush deletes its record. If a flush in progress has yet to store the
-        session, it is stored first.
-        """
-        if session_id in self._unwritten:
-            self._write(session_id)
+        """Removes a session from memory; the next flush deletes its record."""
+        self._freeze(session_id)
         session = self._sessions.pop(session_id)
         own = self._by_owner[session.owner]
         del own[session_id]
@@ -528,38 +522,37 @@ class SessionTable:
 
     # --- Records ---
 
-    def begin_flush(self, records: Records) -> None:
-        """Starts a flush. Calls of `flush_some` then write the changed sessions to `records`, in the state that they
-        had at this call.
-        """
+    def begin_flush(self) -> None:
+        """Starts a flush. `flush_some` then writes the changed sessions as they are now, even if they change again."""
         assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
         self._unwritten, self._touched = self._touched, {}
-        self._records = records
         # Forget the shortcut, so that the next use marks its session as changed again.
         self._latest = None
 
-    def flush_some(self, most: int) -> bool:
+    def flush_some(self, records: Records, most: int) -> bool:
         """Stores up to `most` sessions of the running flush, and returns whether it is finished."""
         for session_id in list(islice(self._unwritten, most)):
-            self._write(session_id)
+            self._freeze(session_id)
+            del self._unwritten[session_id]
+            record = self._frozen.pop(session_id)
+            if record is None:
+                records.delete(session_key(session_id))
+            else:
+                records.put(session_key(session_id), record)
         return not self._unwritten
 
-    def _write(self, session_id: int) -> None:
-        """Stores one session for the flush in progress, or deletes its record if the session has ended. It also updates
-        the table's hash.
-        """
-        records = self._records
-        assert records is not None, "a session is written without a flush"
-        del self._unwritten[session_id]
-        key = session_key(session_id)
+    def _freeze(self, session_id: int) -> None:
+        """Encodes a session and updates the table's hash, if the running flush still needs its present state."""
+        if session_id not in self._unwritten or session_id in self._frozen:
+            return
         session = self._sessions.get(session_id)
         self._hash -= self._flushed.pop(session_id, 0)
         if session is None:
-            records.delete(key)
+            self._frozen[session_id] = None
             return
         session.unfold_runs()
-        record = seal(key, _encode(session))
-        records.put(key, record)
+        record = seal(session_key(session_id), _encode(session))
+        self._frozen[session_id] = record
         self._flushed[session_id] = hash_of(record)
         self._hash += self._flushed[session_id]
 

@@ -403,6 +403,27 @@ def use(shard: Shard, session: int, sequence: int, operation: Operation | None =
     return shard.one(operation or Put(b"k", b""), SessionStamp(session, sequence, sequence))
 
 
+def test_only_the_steps_of_a_flush_write_sessions_and_as_they_were_at_its_start() -> None:
+    """A write outside a step could wait for a cold page."""
+    busy, idle = Shard(), Shard()
+    records = busy.records
+    for shard in (busy, idle):
+        used, closed = shard.open(), shard.open()
+        shard.machine.flush()
+        use(shard, used, 1)
+        use(shard, closed, 1)
+    before = list(records.scan(b"", None))
+    busy.machine.begin_flush()
+    for sequence in (2, 3):
+        use(busy, used, sequence)
+        use(busy, closed, sequence)
+    busy.one(CloseSession(closed))
+    assert before == list(records.scan(b"", None))
+    busy.machine.write_back.finish()
+    assert list(idle.records.scan(b"", None)) == list(records.scan(b"", None))
+    busy.reload()
+
+
 def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -> None:
     """To make space, an idle session is closed, or if all are busy, one from the middle of the LRU order."""
     shard = Shard(limits=LimitsSection(sessions_max=9))
