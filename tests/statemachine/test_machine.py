@@ -499,13 +499,15 @@ def test_an_emptied_shard_has_the_hash_of_a_new_one(shard: Shard) -> None:
     assert keys == [key for key, _ in shard.records.scan(b"", None)]
 
 
-def test_freezing_the_memtable_leaves_the_store_alone(shard: Shard) -> None:
-    """Only the steps may write, because only their pages are requested first."""
+def test_freezing_the_memtable_leaves_the_store_alone(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the steps may read or write it, because only their pages are requested first."""
     shard.one(Put(b"k", b"1"))
     for begin in (shard.machine.begin_flush, shard.machine.write_back.begin_storing):
         records = shard.records
         before = list(records.scan(b"", None))
-        begin()
+        with monkeypatch.context() as patch:
+            patch.setattr(records, "get", lambda key: pytest.fail(f"{key!r} is read"))
+            begin()
         assert before == list(records.scan(b"", None))
 
 

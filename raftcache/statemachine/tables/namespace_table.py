@@ -237,10 +237,9 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Stores the namespaces with their quota shares and counters, unless all still have the values of a new shard."""
+        """Stores the namespaces with their quota shares and counters."""
         stats = {number: of for number, of in self.stats.items() if of != NamespaceStats()}
-        if stats or self.allocation != FIRST_ALLOCATION:
-            ShardNamespaces(self.allocation, stats).store(records)
+        ShardNamespaces(self.allocation, stats).store(records)
 
     def load(self, records: Records) -> None:
         """Loads the namespaces that `store` wrote to `records`, if any. Raises: `Corruption`, `UnsupportedVersion`."""
