@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import os
 import shutil
 import subprocess
 import sys
@@ -17,7 +16,7 @@ from benchmarks.measure import usage
 from benchmarks.run import TOP, say
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port
-from tests.framework.resources import memory_limit, slow_disk
+from tests.framework.resources import drop_unmapped_pages, memory_limit, slow_disk
 
 WAIT_SECONDS_MAX = 1800.0
 POLL_SECONDS = 0.5
@@ -57,9 +56,8 @@ class Container:
         """Removes the files' pages from the page cache, unless a process has mapped them."""
         for path in self.data.rglob("*"):
             if path.is_file():
-                with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                    os.fdatasync(file.fileno())
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                with contextlib.suppress(FileNotFoundError):
+                    drop_unmapped_pages(path)
 
     def wipe(self) -> None:
         subprocess.check_call(["find", self.data, "-mindepth", "1", "-delete"])

@@ -174,6 +174,13 @@ def memory_limit(limit_bytes: int) -> Iterator[MemoryLimit]:
 # --- Cold pages -------------------------------------------------------------------------------------------------------
 
 
+def drop_unmapped_pages(path: Path) -> None:
+    """Removes a file's pages from the page cache, except those that a process has mapped."""
+    with path.open("rb") as file:
+        os.fdatasync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def drop_pages(pid: int, name: str = "data.mdb") -> None:
     """Removes the files of this name that a process has mapped from the page cache, as a lack of memory would.
 

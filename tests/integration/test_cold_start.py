@@ -1,6 +1,5 @@
 """A real node starts on a slow disk, with more data than memory."""
 
-import os
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -9,7 +8,7 @@ import pytest
 
 from raftcache.client import Client
 from tests.framework.processes.cluster import Cluster, wait_until
-from tests.framework.resources import loop_faults, memory_limit, slow_disk
+from tests.framework.resources import drop_unmapped_pages, loop_faults, memory_limit, slow_disk
 
 pytestmark = pytest.mark.long
 
@@ -31,8 +30,7 @@ def test_start_reads_the_data_once_and_not_on_the_event_loop(tmp_path: Path) -> 
         node.stop()
         databases = list(node.data.rglob("data.mdb"))
         for path in databases:
-            with path.open("rb") as file:
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            drop_unmapped_pages(path)
         size = sum(path.stat().st_size for path in databases)
         node.prefix, disk.read_us, disk.read_bytes = limit.prefix, 1000, 0
         node.settings["storage.scrub_bytes_per_second"] = "0B"

@@ -9,24 +9,22 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile
 from raftcache.storage.wal.wal import WalConfig
-from tests.framework.resources import NotTested, disk_read_bytes
+from tests.framework.resources import NotTested, disk_read_bytes, drop_unmapped_pages
 from tests.framework.storage.log_model import THREE, entries, os_machine, write
 
 
 def make_cold(path: Path) -> None:
     """Drops a file from the page cache. Raises: `NotTested` if its reads do not count as those of a disk."""
-    with closing(OsDisk().open(str(path))) as file:
-        file.fdatasync()
-        file.drop_cache()
-        before = disk_read_bytes(os.getpid())
-        file.pread(file.size(), 0)
-        if before == disk_read_bytes(os.getpid()):
-            raise NotTested("the pages stay in memory")
-        file.drop_cache()
+    drop_unmapped_pages(path)
+    before = disk_read_bytes(os.getpid())
+    path.read_bytes()
+    if before == disk_read_bytes(os.getpid()):
+        raise NotTested("the pages stay in memory")
+    drop_unmapped_pages(path)
 
 
 def test_appends_do_not_read_an_evicted_segment(tmp_path: Path) -> None:
-    """Only the page in which the log ends has to be read, of the 200 that are written."""
+    """Appending 200 pages reads less than a quarter of them."""
     replica = ReplicaId(1)
     with closing(os_machine(str(tmp_path), WalConfig(segment_bytes=1 << 20)).open()) as wal:
         wal.create(replica, ShardId(0), SnapshotMeta(Index(1), Term(1), THREE))
