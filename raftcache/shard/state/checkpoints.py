@@ -16,8 +16,8 @@ Rules of this file:
   receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
   times its limit, if the disk has space;
 - all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its
-  share of `log_bytes_max`. When the log is longer, the replica that holds the oldest segment compacts all it can, then
-  takes a checkpoint.
+  share of `log_bytes_max`. When the log is longer, or takes space of the disk's reserve, the replica that holds the
+  oldest segment compacts all it can, then takes a checkpoint.
 """
 
 from contextlib import suppress
@@ -47,6 +47,8 @@ be closed.
 """
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
+LOG_SEGMENTS_MIN = 3
+"""A log in use needs its current segment, the one before it and the spare."""
 RETAINED_DIVISOR = 8
 """A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 FLUSH_BYTES_FACTOR = 32
@@ -118,11 +120,12 @@ class Checkpointer:
         return self._running != NO_REPLICA
 
     def tick(self) -> None:
-        """Compacts a log that exceeds its limit, and starts the next checkpoint and database sync if they are due."""
+        """Compacts a log that exceeds its target, and starts the next checkpoint and database sync if they are due."""
         oldest_owner = self._oldest_segment_owner()
         if oldest_owner is not None:
             self._compact(oldest_owner)
-        if self._log_room_bytes and self._wal.log_bytes - self._wal.bytes_needed() > self._log_room_bytes // 4:
+        target_bytes = self._log_target_bytes()
+        if target_bytes < self.log_bytes_max and self._wal.log_bytes - self._wal.bytes_needed() > target_bytes // 4:
             self._log.housekeep()  # Within the next second, a fast client could fill a small disk.
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
@@ -164,7 +167,7 @@ class Checkpointer:
 
     def _most_urgent(self) -> Replica | None:
         """Returns the replica that should take a checkpoint now, or None. First come replicas that need one to repair
-        damage or to send it to a follower, then the one that keeps the shared log over its limit, then the most
+        damage or to send it to a follower, then the one that keeps the shared log over its target, then the most
         overdue.
         """
         waiting = [self._replicas[key] for key in self._due | self._requested if key in self._replicas]
@@ -217,14 +220,23 @@ class Checkpointer:
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
         return due and replica.machine is not None and not replica.stopped
 
-    def _log_exceeds_limit(self) -> bool:
-        """Returns whether the log exceeds `log_bytes_max`, not counting segments that can already be deleted."""
-        wal, bytes_max = self._wal, min(self.log_bytes_max, self._log_room_bytes or self.log_bytes_max)
-        return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
+    def _log_limit_bytes(self) -> int:
+        """Returns the size up to which the log keeps entries for followers even on a nearly full disk."""
+        return min(self.log_bytes_max, self._log_room_bytes or self.log_bytes_max)
+
+    def _log_target_bytes(self) -> int:
+        """Returns the size to which checkpoints keep the log: its limit, or what still fits on the disk."""
+        storage = self._settings.storage
+        fitting = self._wal.log_bytes + self._env.disk_free() - storage.disk_free_bytes_min
+        return min(self._log_limit_bytes(), max(fitting, LOG_SEGMENTS_MIN * storage.segment_bytes))
+
+    def _log_exceeds(self, size_bytes: int) -> bool:
+        """Returns whether the log is larger than that, not counting segments that can already be deleted."""
+        return self._wal.log_bytes > size_bytes and self._wal.bytes_needed() > size_bytes
 
     def _oldest_segment_owner(self) -> Replica | None:
-        """Returns the replica that holds the oldest log segment, or None if the log is within its limit."""
-        if not self._log_exceeds_limit():
+        """Returns the replica that holds the oldest log segment, or None if the log is within its target."""
+        if not self._log_exceeds(self._log_target_bytes()):
             return None
         oldest_owner = self._wal.retained_by()
         return None if oldest_owner is None else self._replicas.get(oldest_owner)
@@ -322,13 +334,13 @@ class Checkpointer:
 
     def _compact(self, replica: Replica) -> None:
         """Compacts the replica's log up to its checkpoint, except for entries that other
-        replicas need. Some trailing entries also stay, unless the log exceeds its limit.
+        replicas need. Some trailing entries also stay, unless the log exceeds its target.
         """
         newest = replica.log.snapshot()
         if newest is None:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
-        if not self._log_exceeds_limit():
+        if not self._log_exceeds(self._log_target_bytes()):
             trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
         if compact_to >= replica.log.first_index():
@@ -342,7 +354,10 @@ class Checkpointer:
         settings, last = self._settings, replica.log.last_index()
         if self._wal.log_bytes > CATCH_UP_LOG_FACTOR * settings.storage.log_bytes_max:
             return last
-        if self._log_exceeds_limit() and self._env.disk_free() < 2 * settings.storage.disk_free_bytes_min:
+        if (
+            self._log_exceeds(self._log_limit_bytes())
+            and self._env.disk_free() < 2 * settings.storage.disk_free_bytes_min
+        ):
             # Compact now, before the node has to refuse writes.
             return last
         return min(

@@ -23,7 +23,7 @@ from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.replica_state import checkpoint, restart_verifying
-from tests.framework.processes.cluster import Cluster
+from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
 from tests.framework.processes.redis_ports import port_of
 from tests.framework.resources import memory_limit, small_disk
@@ -385,6 +385,19 @@ def test_the_log_keeps_to_its_part_of_a_small_disk() -> None:
     assert cluster.small.engine.wal.log_bytes < DISK_BYTES // 3
 
 
+@pytest.mark.slow
+def test_the_log_stays_short_when_the_databases_have_taken_its_space() -> None:
+    """Otherwise it would use up the disk's reserve, and writes into free pages would be refused."""
+    cluster = SmallNodes(log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=1 << 30)
+    cluster.create("kept", Eviction.NONE)
+    cluster.write("kept", 80)
+    wal = cluster.small.engine.wal
+    assert wal.log_bytes > 300 << 10
+    cluster.disk_bytes = file_bytes(cluster.small)
+    cluster.tick(5)
+    assert wal.log_bytes <= 3 * (32 << 10)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("resource", ["disk", "memory", "storage.shard_bytes_max"])
 def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resource: str) -> None:
@@ -429,3 +442,26 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
         assert f"{resource} of {node.name}" == info["maxmemory_limited_by"]
         assert 32 * MIB < info["used_memory"]
         assert 1 == node.metric("raftcache_namespace_space_limited", namespace="redis-0")
+
+
+@pytest.mark.long
+def test_a_policy_makes_a_real_node_with_a_full_disk_writable_for_good(tmp_path: Path) -> None:
+    """The database has taken all space, so the log must stay short. The settings are the defaults."""
+    cluster = Cluster(tmp_path, nodes=1, shards=3, settings={"listen.redis": f"127.0.0.1:{free_port()}"})
+    keys, value = map(str, count()), bytes(200_000)
+    with small_disk(cluster.nodes[0].data, 1500 * MIB), contextlib.closing(cluster):
+        cluster.start()
+        with redis.Redis(port=port_of(cluster), retry=None, socket_timeout=60) as client:
+
+            def accepts(writes: int) -> bool:
+                with contextlib.suppress(redis.ResponseError):
+                    return all(client.set(next(keys), value) for _ in range(writes))
+                return False
+
+            with contextlib.suppress(TimeoutError):
+                while not accepts(10_000):
+                    wait_until(lambda: accepts(1), "a shorter log", 6)
+            assert client.dbsize() < 10_000
+            client.config_set("maxmemory-policy", "allkeys-lru")
+            wait_until(lambda: accepts(300), "the eviction")
+            assert accepts(6000)
