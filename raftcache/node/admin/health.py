@@ -24,6 +24,7 @@ from raftcache.raft.progress import FollowerHealth
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
 from raftcache.shard.settings import MIB
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.telemetry.events import redact_keys
 
 NodeStatuses = dict[NodeId, NodeStatus]
@@ -292,7 +293,8 @@ def _pinned_findings(
     pinned = [each for each in metadata.namespaces.by_name.values() if is_pinned(each.number)]
     if not pinned:
         return
-    names = {each.number: each.name for each in pinned}
+    # A cache that can evict any key is meant to use the space, and does not outgrow it.
+    names = {each.number: each.name for each in pinned if each.eviction in (Eviction.NONE, Eviction.TTL)}
     for node, status in statuses.items():
         yield from _pinned_space_findings(names, node, metadata.display_name(node), status)
     shards = [shard for shard in info.shards if shard.ranges]

@@ -401,6 +401,8 @@ def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypat
     assert ["memory"] == near()
     leader.memory_free, leader.disk_free = plenty, settings.storage.disk_free_bytes_min + 50_000
     assert ["disk"] == near()
+    cluster.admin("change", NamespaceChange(eviction=Eviction.LRU))
+    assert [] == near(), "a cache does not outgrow its disk"
     leader.disk_free = plenty
     assert [] == near(load="ours")
     leader = nodes.lead(share.shard)
