@@ -79,7 +79,7 @@ class SpaceGuard:
         )
         log.saves_space = not self._disk_starved and free < 2 * floor
         if not low and free < floor and not self._can_reuse_pages(free):
-            low = f"{free / MIB:.0f} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
+            low = f"{free // MIB} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
         if low and not self.disk_low:
             self.disk_low = f"the disk of this node is full: {low}; writes are refused until space is freed"
