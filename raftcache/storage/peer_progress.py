@@ -5,8 +5,8 @@ A node that counts a peer's acknowledgement must remember it across its own rest
 copy of the peer's data directory, which has forgotten what it acknowledged (`boot_ids.py`).
 
 The file has one 64-byte record for each node: its id, its boot id, its durable WAL position, its number of hard-state
-saves, and a CRC32C. A record lies within one sector and is overwritten in place. It survives a process crash once
-`write` has returned, and a power cut once `sync` has returned.
+saves, and a CRC32C. A record lies within one sector, so a torn write leaves it either old or new. It survives a process
+crash once `write` has returned, and a power cut once `sync` has returned.
 
 Nothing here raises an error. An old record is still true, and a damaged or missing one is ignored. Both only make this
 node know less, so it never accuses a healthy peer.
@@ -45,6 +45,7 @@ class PeerProgressFile:
             self._file = disk.open(self._path, create=True)
             content = self._file.pread(self._file.size(), 0)
         self._content = bytearray(content) + bytes(-len(content) % PAGE_BYTES)
+        """A copy of the file, padded to whole pages."""
         for offset in range(0, len(content), _RECORD_BYTES):
             fields = content[offset : offset + _FIELDS.size]
             if content[offset + _FIELDS.size : offset + _RECORD_BYTES] == _CRC.pack(crc32c(fields)):
@@ -65,7 +66,7 @@ class PeerProgressFile:
         start = offset - offset % PAGE_BYTES
         # Not `suppress`, which takes as long as the write.
         try:
-            self._file.pwrite(self._content[start : start + PAGE_BYTES], start)
+            self._file.pwrite(memoryview(self._content)[start : start + PAGE_BYTES], start)
         except OSError:
             pass
 

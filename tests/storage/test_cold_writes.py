@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import SnapshotMeta
-from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.fs.disk import PAGE_BYTES, OsDisk
 from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile
 from raftcache.storage.wal.wal import WalConfig
 from tests.framework.resources import NotTested, disk_read_bytes, drop_unmapped_pages
@@ -50,3 +50,13 @@ def test_the_progress_of_a_peer_is_written_without_a_read(tmp_path: Path) -> Non
     assert reads < 5  # The process may read something else meanwhile.
     with closing(PeerProgressFile(OsDisk(), str(tmp_path))) as file:
         assert expected == file.found
+
+
+def test_the_progress_file_grows_by_whole_pages(tmp_path: Path) -> None:
+    """This holds for a new file, and for one that an earlier release ended after its last record."""
+    path = tmp_path / PEER_PROGRESS
+    for saves in (1, 2):
+        with closing(PeerProgressFile(OsDisk(), str(tmp_path))) as file:
+            file.write(NodeId(1), (77, 1, saves))
+        assert PAGE_BYTES == path.stat().st_size
+        os.truncate(path, 64)

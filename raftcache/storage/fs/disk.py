@@ -26,7 +26,7 @@ Buffer = bytes | bytearray | memoryview
 
 PAGE_BYTES = 4096
 """The unit in which the kernel reads a file, or fails to read it. A write to only a part of a page that is not cached
-waits until that page has been read.
+waits until that page has been read. A file system that was formatted with larger blocks reads whole blocks.
 """
 
 ZERO_FILL_CHUNK_BYTES = 1 << 20

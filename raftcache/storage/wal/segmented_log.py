@@ -331,8 +331,9 @@ class SegmentedLog:
         )
         size = len(framed)
         end = offset + size
-        if size > -offset % PAGE_BYTES:
-            # The batch ends in a new page, which may have been evicted. Writing its zeros again saves reading them.
+        page_rest_bytes = -offset % PAGE_BYTES
+        if size > page_rest_bytes:
+            # Pad a new page to its end, so that the kernel need not read it first.
             framed += bytes(min(-end % PAGE_BYTES, segment.size - end))
         if not self._unsynced or self._unsynced[-1] is not segment:
             self._unsynced.append(segment)

@@ -26,7 +26,7 @@ from random import Random
 from raftcache.storage.fs import disk as real_disk
 from raftcache.storage.fs.disk import Buffer
 
-PAGE_BYTES = 4096
+PAGE_BYTES = real_disk.PAGE_BYTES
 SECTOR_BYTES = 512
 _ZERO_PAGE = bytes(PAGE_BYTES)
 # Listing or syncing a directory asks for the parent of every name.

@@ -15,8 +15,10 @@ from raftcache.ids import ClusterId, Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import EntryKind, SnapshotMeta
 from raftcache.raft.ready import HardState
+from raftcache.storage.fs.disk import PAGE_BYTES
 from raftcache.storage.wal.commit_hints import COMMIT_HINTS_FILE, save_commit_hints
 from raftcache.storage.wal.hard_state import HardStateFiles
+from raftcache.storage.wal.segmented_log import LARGE_SYNC_BYTES
 from raftcache.storage.wal.wal import Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedFile
 from tests.framework.properties import scaled
@@ -582,3 +584,68 @@ def test_zeros_are_written_only_while_syncs_are_small(monkeypatch: pytest.Monkey
     assert bytes_per_byte(100_000, 40) < 1.05
     bytes_per_byte(10_000, 20)
     assert bytes_per_byte(10_000, 200) > 1.5
+
+
+@pytest.fixture
+def writes(monkeypatch: pytest.MonkeyPatch) -> list[range]:
+    """The byte ranges of the writes to simulated files."""
+    ranges: list[range] = []
+    pwrite = SimulatedFile.pwrite
+
+    def recorded(file: SimulatedFile, data: bytes, offset: int) -> None:
+        ranges.append(range(offset, offset + len(data)))
+        pwrite(file, data, offset)
+
+    monkeypatch.setattr(SimulatedFile, "pwrite", recorded)
+    return ranges
+
+
+def test_a_batch_at_the_start_of_a_page_is_written_with_the_whole_page(writes: list[range]) -> None:
+    """The batch crosses no boundary, but its page is new and may have been evicted."""
+    wal = simulated_machine(0, WalConfig(segment_bytes=1 << 20)).open()
+    wal.create(R1, ShardId(0), None)
+    writes.clear()
+    for index in range(1, 1000):
+        wal.write([write(1, entries(index, index + 1, size=index % 50))])
+    assert {PAGE_BYTES} == {len(written) for written in writes if written.start % PAGE_BYTES == 0}
+
+
+def test_the_zeros_after_a_batch_do_not_enlarge_its_segment() -> None:
+    """A segment that ends within a page is not written past its end, for which a full disk may have no space."""
+    size = 3 * PAGE_BYTES - 8
+    machine = simulated_machine(0, WalConfig(segment_bytes=size))
+    wal = machine.open()
+    for replica in range(1, 26):
+        wal.create(ReplicaId(replica), ShardId(replica), None)
+    wal.write([write(1, entries(1, 2, size=wal.free_bytes - 1000))])
+    for replica in wal.replicas():
+        wal.remove(replica)  # Unlike entries, removals may use the segment's last page.
+    assert wal.stats.bytes > 2 * PAGE_BYTES
+    assert [size] == [len(machine.read(path)) for path in machine.segment_paths()]
+
+
+def test_the_zeros_after_a_batch_are_no_part_of_the_log() -> None:
+    """The statistics do not count them, and the scrub does not take them for a damaged batch."""
+    wal = simulated_machine(0, WalConfig(segment_bytes=1 << 20)).open()
+    wal.create(R1, ShardId(0), None)
+    before = wal.stats.bytes
+    wal.write([write(1, entries(1, 2, size=PAGE_BYTES))])
+    assert PAGE_BYTES < wal.stats.bytes - before < PAGE_BYTES + 500
+    (check,) = wal.segment_checks()
+    while not check.done:
+        check.step(EVERYTHING)
+    assert check.damage is None
+
+
+def test_the_zeros_after_batches_do_not_make_a_sync_large(writes: list[range]) -> None:
+    """After syncs of many small batches that stay below the limit, a spare is still filled with zeros."""
+    size = 4 << 20
+    wal = simulated_machine(0, WalConfig(segment_bytes=size)).open()
+    wal.create(R1, ShardId(0), None)
+    for index in range(1, 40 * 20):
+        wal.write([write(1, entries(index, index + 1, size=LARGE_SYNC_BYTES // 24))])
+        if index % 20 == 0:
+            wal.sync()
+    writes.clear()
+    wal.preallocate()
+    assert sum(map(len, writes)) >= size
