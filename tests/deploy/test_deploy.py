@@ -60,6 +60,12 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     assert "" == run("systemd-analyze", "verify", unit)
 
 
+@pytest.mark.parametrize("name", ["raftcache.service", "raftcache-backup.service"])
+def test_a_system_call_that_the_unit_forbids_seems_not_to_exist(name: str) -> None:
+    """By default systemd kills the process, and the C library falls back to an older call only after ENOSYS."""
+    assert ["ENOSYS"] == re.findall(r"^SystemCallErrorNumber=(.*)$", (DEPLOY / name).read_text(), flags=re.MULTILINE)
+
+
 def test_the_unit_speaks_of_readiness_exactly_if_the_server_does() -> None:
     """The unit has `Type=notify` exactly if the server sends READY=1."""
     servers = [path for path in (TOP / "raftcache" / "server").rglob("*.py") if path.name != "systemd.py"]

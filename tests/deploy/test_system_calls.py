@@ -16,12 +16,14 @@ from tests.framework.processes.ports import free_port
 pytestmark = pytest.mark.slow
 
 
-def expand(names: Iterable[str]) -> set[str]:
+def system_calls_of(names: Iterable[str]) -> set[str]:
     """Returns the system calls that the words of a `SystemCallFilter=` stand for."""
     calls = set()
     for name in names:
         if name.startswith("@"):
-            calls |= expand(re.findall(r"^ +([@\w-]+)$", run("systemd-analyze", "syscall-filter", name), re.MULTILINE))
+            calls |= system_calls_of(
+                re.findall(r"^ +([@\w-]+)$", run("systemd-analyze", "syscall-filter", name), re.MULTILINE)
+            )
         else:
             calls.add(name)
     return calls
@@ -50,5 +52,5 @@ def test_the_unit_allows_the_system_calls_of_a_node(tmp_path: Path) -> None:
 
     made = set(re.findall(r"^\d+ +(\w+)\(", trace.read_text(), re.MULTILINE))
     (allowed,) = directives_of_the_unit()["SystemCallFilter"]
-    assert {"fdatasync", "mincore", "prctl"} <= made
-    assert set() == made - expand(allowed.split())
+    assert {"fdatasync", "mincore", "prctl"} <= made, "the trace is incomplete"
+    assert set() == made - system_calls_of(allowed.split())
