@@ -219,7 +219,7 @@ def test_a_wall_clock_that_is_set_back_stays_after_1970() -> None:
         assert node.clock.wall_ms() > 0
 
 
-def test_an_abandoned_backup_copy_is_no_overdue_checkpoint() -> None:
+def test_a_backup_copy_is_overdue_only_if_its_node_forgot_it() -> None:
     """A backup copy may retain more than a checkpoint. The checker reports one that its node has lost track of."""
     world = started(calm_plan(with_settings(EngineSettings(), retained_bytes_min=1)))
     node = follower_of(world)
