@@ -319,7 +319,7 @@ def _pinned_findings(
 def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
     """Yields a notice for each large pinned namespace that is outgrowing `node`'s memory or disk.
 
-    Large means at least a quarter of the node's data. `names` maps the numbers of pinned namespaces to their names.
+    Large means at least a quarter of the node's data. `names` maps the numbers of those to check to their names.
     """
     stored = sum([replica.state_bytes for replica in status.replicas])
     for replica in status.replicas:

@@ -14,7 +14,7 @@ Rules of this file:
 - the log is compacted only below a *durable* checkpoint. `trailing_log_bytes` below it stay for followers that lag;
 - entries that a live follower still lacks stay too, and so do those after a snapshot that is being sent. Otherwise its
   receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
-  times its limit, if the disk has space;
+  times `log_bytes_max`, if the disk has space;
 - all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its
   share of `log_bytes_max`. When the log is longer, or takes space of the disk's reserve, the replica that holds the
   oldest segment compacts all it can, then takes a checkpoint.
@@ -48,7 +48,7 @@ be closed.
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 LOG_SEGMENTS_MIN = 3
-"""A log in use needs its current segment, the one before it and the spare."""
+"""Even on a full disk, the log may keep its current segment, the one before it and the spare."""
 RETAINED_DIVISOR = 8
 """A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 FLUSH_BYTES_FACTOR = 32
@@ -221,17 +221,17 @@ class Checkpointer:
         return due and replica.machine is not None and not replica.stopped
 
     def _log_limit_bytes(self) -> int:
-        """Returns the size up to which the log keeps entries for followers even on a nearly full disk."""
+        """Returns `log_bytes_max`, or the room that caches leave to the log if that is less."""
         return min(self.log_bytes_max, self._log_room_bytes or self.log_bytes_max)
 
     def _log_target_bytes(self) -> int:
-        """Returns the size to which checkpoints keep the log: its limit, or what still fits on the disk."""
+        """Returns the size to which checkpoints keep the log: its limit, or what fits outside the disk's reserve."""
         storage = self._settings.storage
         fitting = self._wal.log_bytes + self._env.disk_free() - storage.disk_free_bytes_min
         return min(self._log_limit_bytes(), max(fitting, LOG_SEGMENTS_MIN * storage.segment_bytes))
 
     def _log_exceeds(self, size_bytes: int) -> bool:
-        """Returns whether the log is larger than that, not counting segments that can already be deleted."""
+        """Returns whether the log is larger than `size_bytes`, not counting segments that can already be deleted."""
         return self._wal.log_bytes > size_bytes and self._wal.bytes_needed() > size_bytes
 
     def _oldest_segment_owner(self) -> Replica | None:

@@ -237,7 +237,9 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Stores the namespaces with their quota shares and counters."""
+        """Stores the namespaces with their quota shares and counters. Defaults are stored too, or `hash_metadata` would
+        look for the record on a page that may be cold.
+        """
         stats = {number: of for number, of in self.stats.items() if of != NamespaceStats()}
         ShardNamespaces(self.allocation, stats).store(records)
 

@@ -183,7 +183,7 @@ class SessionTable:
         self._unwritten: dict[int, None] = {}
         """The ids of the sessions that the current flush has yet to write."""
         self._frozen: dict[int, bytes | None] = {}
-        """The records of those that have changed since the flush began, as they were then. None means no record."""
+        """The records that the current flush will write for sessions that have changed since. None deletes a record."""
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -542,7 +542,7 @@ class SessionTable:
         return not self._unwritten
 
     def _freeze(self, session_id: int) -> None:
-        """Encodes a session and updates the table's hash, if the running flush still needs its present state."""
+        """Keeps a session's record in `_frozen`, if the running flush needs it. Call it before changing the session."""
         if session_id not in self._unwritten or session_id in self._frozen:
             return
         session = self._sessions.get(session_id)
