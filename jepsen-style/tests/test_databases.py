@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import lmdb
 import pytest
@@ -10,7 +11,9 @@ from faults.checkers import combine, judge
 from faults.checkers.admin.access import REVOCATION_NS, check_access
 from faults.history import Json, Op, Status
 from faults.nemeses.databases.lost_write import wrong_number
+from faults.system.cluster import Cluster
 from faults.system.damage import put_back, records
+from raftcache.admin.v1 import admin_pb2
 
 
 def op(what: str, start: int, argument: Json = None, result: Json = None, status: Status = "ok", key: str = "x") -> Op:
@@ -96,3 +99,11 @@ def test_a_lost_write_changes_only_the_chosen_records(tmp_path: Path) -> None:
         transaction.put(b"b", b"new value of b")
     assert 1 == len(put_back(tmp_path, {(folder / "data.mdb", b"a"): b"old value of a"}))
     assert [b"old value of a", b"new value of b"] == [*records(tmp_path).values()]
+
+
+async def test_a_nemesis_finds_a_database_that_a_node_lists_late() -> None:
+    """A node answers the listing from its own copy of the metadata."""
+    shard = admin_pb2.Shard(shard=1, leader_node=7, ranges=[{"lo": 0, "hi": 10}])
+    info = admin_pb2.GetClusterResponse(shards=[shard], nodes=[{"node": 7, "name": "n1"}])
+    cluster = Mock(pinned_slot=AsyncMock(side_effect=[None, 5]), until=AsyncMock(return_value=info), node=str)
+    assert (shard, "n1", []) == await Cluster.shard_of(cluster, 3)

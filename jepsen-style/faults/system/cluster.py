@@ -216,7 +216,13 @@ class Cluster:
 
     async def shard_of(self, database: int) -> tuple[admin_pb2.Shard, Node, list[Node]]:
         """Returns the shard of a pinned Redis database, its leader and its followers. Raises: `TimeoutError`."""
-        slot = await self.pinned_slot(f"redis-{database}")
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + LEADER_SECONDS
+        # A node lists a database a moment after another node has created it.
+        while (slot := await self.pinned_slot(f"redis-{database}")) is None:
+            if loop.time() > deadline:
+                raise TimeoutError(f"database {database} is not listed as pinned after {LEADER_SECONDS:.0f} s")
+            await asyncio.sleep(0.2)
 
         def is_meant(shard: admin_pb2.Shard) -> bool:
             return bool(shard.leader_node) and any(slot in range(each.lo, each.hi) for each in shard.ranges)
