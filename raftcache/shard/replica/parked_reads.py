@@ -23,7 +23,7 @@ class ParkedReads:
     def __init__(self, prefetcher: Prefetcher, retry: Callable[[Request], None]) -> None:
         """`retry` must have a read tried again. It stays here until `remove`."""
         self.by_slot: dict[int, OrderedDict[Request, bool]] = {}
-        """The reads by `_queue_of`, in order of arrival, each with whether it waits only for those before it."""
+        """The queues of each slot, by `_queue_of`. A read maps to True if it waits only for the reads before it."""
         self._prefetcher = prefetcher
         self._retry = retry
 
@@ -70,5 +70,5 @@ class ParkedReads:
 
 
 def _queue_of(read: Request) -> int:
-    """Returns the read's slot. Stale reads get a number beyond the slots, because they must not wait for a quorum."""
+    """Returns the number of the read's queue. A slot has a second one for stale reads, which need no quorum."""
     return read.slot + _STALE_OFFSET if read.consistency is Consistency.STALE else read.slot

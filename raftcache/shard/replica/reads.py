@@ -333,7 +333,7 @@ class PendingReads:
         return reads[0] if reads else None
 
     def _redirect_in_order(self, request: Request) -> None:
-        """Redirects a read. The router would report it only after the next reads of this turn are served."""
+        """Redirects a read, and records that at once, so that no pipelined read overtakes it in this turn."""
         self._pending.redirect(request, self._shard)
         self.on_sent_to_leader(request)
 

@@ -183,7 +183,7 @@ class SessionTable:
         self._unwritten: dict[int, None] = {}
         """The ids of the sessions that the current flush has yet to write."""
         self._frozen: dict[int, bytes | None] = {}
-        """The records that the current flush will write for sessions that have changed since. None deletes a record."""
+        """The records of sessions as they were when the current flush began, or None for one that had ended."""
 
     def __len__(self) -> int:
         return len(self._sessions)
