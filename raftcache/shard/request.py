@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
-from raftcache.statemachine.operations import Operation, Result, SessionStamp
+from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
 
@@ -86,7 +86,9 @@ class Request:
     request could overtake the retry.
     """
     pipelined: bool = False
-    """Whether this is a read whose client has earlier reads of its slot in flight, which it should not overtake."""
+    """Whether this is a read whose client has earlier reads of its slot in flight. It then stays behind those that
+    wait for the disk. It may still overtake others, so the submitter must check the order (`state_version`).
+    """
     response_budget: ResponseBudget | None = None
     """The byte budget of the response, if another node forwarded the request. Once it is spent, further reads are
     skipped, and the forwarding node sends them again.
@@ -172,6 +174,17 @@ class Submitter(Protocol):
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""
+
+
+def state_version(reply: Reply) -> tuple[int, int, int]:
+    """Returns the version of the state that a successful read of a key has seen. A slot's versions only rise.
+
+    The children of a split have higher ids than their parent. The index counts because an entry can make a key expire
+    without a new revision, and the revision because reads are also served between the commands of one entry.
+    """
+    result = reply.result
+    assert isinstance(result, GetResult), f"{type(result).__name__} is not the result of a read"
+    return reply.shard, reply.index, result.revision
 
 
 def response_full_error() -> ResponseFull:

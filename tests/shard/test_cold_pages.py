@@ -151,31 +151,6 @@ def test_only_a_pipelined_read_waits_for_a_cold_one(is_forwarded: bool) -> None:
     assert [b"{a}cold", b"new"] == [each.result.entry.value for each in replies]
 
 
-@pytest.mark.parametrize("is_redirected", [False, True])
-def test_a_pipelined_read_takes_a_parked_one_along_to_the_leader(is_redirected: bool) -> None:
-    """Left at the follower, the first read would see a write that the second has missed."""
-    nodes = InProcessCluster()
-    leader = fill(nodes)
-    follower = next(node for node in nodes if node is not leader)
-    make_cold(nodes)
-    with follower.page_cache.hanging():
-        first = nodes.get(follower, KEYS[0])
-        if is_redirected:
-            nodes.put(leader, KEYS[1])  # The follower cannot apply it.
-        else:
-            follower.forward_all_reads()
-        nodes.tick()
-        second = PendingRequest(Request(None, Get(KEYS[0]), slot_of(KEYS[0]), 1 << 60, pipelined=True))
-        follower.server.submit([second.request], second)
-        nodes.until(lambda: second.request.replied, "the second read")
-        nodes.put(leader, KEYS[0], b"new")
-        nodes.tick()
-        follower.page_cache.pages_max = 0
-    nodes.run()
-    assert [KEYS[0]] * 2 == [each.result.entry.value for each in (first, second)]
-    assert not follower.replica().reads
-
-
 @pytest.mark.parametrize(
     "operation", [Scan(b"", limit=999), ListKeys(0, 1 << 62, 999, 0, b"string"), DeleteMany(KEYS[:60], 999), None]
 )

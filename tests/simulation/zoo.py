@@ -40,6 +40,7 @@ from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
+from raftcache.gateway.grpc.kv.sequencer import _ReadGroup
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -795,6 +796,7 @@ def read_before_its_index_is_applied(patch: Patches) -> None:
 @_bug("a pipelined read is served before an earlier one that waits for the disk", "order of a pipeline", "cold pages")
 def pipelined_read_passes_parked_one(patch: Patches) -> None:
     patch.set(ParkedReads, "is_behind", lambda self, request: False)
+    patch.set(_ReadGroup, "accept", lambda self, reply: True)
 
 
 @_bug("reads do not wait for an entry that waits for the disk", "thesis §6.4", "cold pages")

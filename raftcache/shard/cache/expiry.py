@@ -192,7 +192,6 @@ class KeyExpirer:
             )
             for read in reads:
                 self._requests.refuse(read, refusal, replica.shard)
-                replica.reads.on_deferred_refused(read)
         else:
             replica.reads.resume(reads)
             self._ready_queue.add(replica)

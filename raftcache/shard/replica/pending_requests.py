@@ -130,7 +130,7 @@ class PendingRequests:
             and not (request.replied or request.local_only or request.ordered or self.closed)
             and request.retry_until_ns > self._clock.monotonic_ns()
         ):
-            reset_attempt(request)
+            _reset_attempt(request)
             self.to_retry.append((shard, request))
             self._schedule_turn()
         else:
@@ -144,7 +144,7 @@ class PendingRequests:
         if read.local_only:
             self.reply(read, Unavailable(f"shard {shard}: this replica cannot serve the read; ask the leader"), shard)
         elif not read.replied:
-            reset_attempt(read)
+            _reset_attempt(read)
             self.read_counts.redirected += 1
             self.redirected.append(read)
             self._schedule_turn()
@@ -188,7 +188,7 @@ class PendingRequests:
             self._schedule_turn()
 
 
-def reset_attempt(request: Request) -> None:
+def _reset_attempt(request: Request) -> None:
     """Clears the state of a request's last attempt, and makes it linearizable, for a retry at the shard's leader."""
     request.replica, request.started, request.shard_time_ms = NO_REPLICA, False, 0
     request.consistency = Consistency.LINEARIZABLE

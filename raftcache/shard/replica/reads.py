@@ -12,7 +12,7 @@ Rules of this file:
 - a stale read takes the state as it is, and reports how old that may be. It never calls a key absent that the replica
   may just not have received yet;
 - a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
-  entry is applied (`expiry`), and a follower redirects it. Pipelined reads of its slot stay behind it;
+  entry is applied (`expiry`), and a follower redirects it;
 - a read whose pages are not cached is parked (`parked_reads`). A follower redirects it if its disk hangs;
 - the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
   `ResponseBudget` of forwarded requests.
@@ -28,7 +28,7 @@ from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
 from raftcache.shard.replica.parked_reads import ParkedReads
-from raftcache.shard.replica.pending_requests import PendingRequests, reset_attempt
+from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request, response_full_error
@@ -43,7 +43,6 @@ from raftcache.statemachine.operations import (
     PickKeyResult,
     Result,
     ScanResult,
-    TimeToLive,
     result_bytes,
 )
 from raftcache.time_budget import WorkBudget
@@ -99,7 +98,7 @@ class PendingReads:
         self._committed_at_start = committed_at_start
         self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
         """Reads that wait for a log entry to renew a sliding TTL, by `(namespace, key)`. The reads under None wait for
-        any new entry, because they only need the shard time to advance. A key without reads is renewed too.
+        any new entry, because they only need the shard time to advance.
         """
         self._queue: list[Request] = []
         """Linearizable reads that wait for the next read-index round to start."""
@@ -110,8 +109,6 @@ class PendingReads:
         self._readable: deque[Request] = deque()
         """Reads that can be served now."""
         self._parked = ParkedReads(env.prefetcher, self._retry)
-        self._sent_to_leader: dict[int, deque[Request]] = {}
-        """The reads that this node has passed on to the leader, by slot, oldest first. Some may have their reply."""
         self._wake = wake
         self._next_context = STALENESS_CONTEXT + 1
         self._context_at_tick = self._next_context
@@ -214,9 +211,6 @@ class PendingReads:
             self._backoff_until_ns = now_ns + self._backoff_ns
             self._redirect_waiting()
         self._context_at_tick = self._next_context
-        for slot in list(self._sent_to_leader):
-            if self._oldest_at_leader(slot) is None:
-                del self._sent_to_leader[slot]
 
     def _redirect_waiting(self) -> None:
         """Redirects to the leader, oldest first, all linearizable reads that are not ready to be served."""
@@ -239,11 +233,6 @@ class PendingReads:
     def resume(self, reads: list[Request]) -> None:
         """Makes deferred reads ready to be served again, now that their log entry is applied."""
         self._readable.extend(reads)
-
-    def on_deferred_refused(self, read: Request) -> None:
-        """Wakes the reads behind a deferred one whose log entry has failed. They follow it if it goes to a new leader."""
-        self.on_sent_to_leader(read)
-        self._parked.remove_and_wake_next(read)
 
     def can_serve(self) -> bool:
         """Returns whether any read is ready to be served."""
@@ -282,68 +271,22 @@ class PendingReads:
             if parked.is_behind(request):
                 record_keys = request.operation.lookups(table)[:1]
                 parked.add(request, is_cached=all(table.records.request(key) for key in record_keys))
-                if machine.expiring and self._raft.role is RaftRole.LEADER:
-                    self._renew_if_due(request, machine, now_ns)
                 return _PARKED
             if self._raft.log.write_stalled and self._raft.role is not RaftRole.LEADER and request in parked:
                 self._pending.redirect(request, self._shard)
                 return 0
-        if self._sent_to_leader and self._must_follow_to_leader(request):
-            self._redirect_in_order(request)
-            return 0
         try:
             return self._read(request, machine, now_ns)
         except NotCached:
             parked.add(request, is_cached=False)
             return _PARKED
 
-    def _renew_if_due(self, request: Request, machine: StateMachine, now_ns: int) -> None:
-        """Has the sliding TTL of a read's key renewed while the read waits behind others. Otherwise the key could
-        expire meanwhile, and each read would wait for an entry of its own.
-        """
-        get = request.operation
-        if type(get) is not Get:
-            return
-        lookup, now_ms = TimeToLive(get.key, get.namespace), self._shard_clock.now_ms(now_ns)
-        try:
-            result = machine.read(lookup, request.slot, now_ms, request.namespaces_epoch, True)
-        except NotCached:
-            return
-        if type(result) is GetResult and result.entry is not None and needs_renewal(result.entry):
-            self.deferred.setdefault((get.namespace, get.key), [])
-
-    def _must_follow_to_leader(self, request: Request) -> bool:
-        """Returns whether serving `request` here could overtake a read that is on its way to the leader."""
-        if not request.pipelined or request.consistency is Consistency.STALE or self._raft.role is RaftRole.LEADER:
-            return False
-        oldest = self._oldest_at_leader(request.slot)
-        return oldest is not None and oldest.retry_until_ns <= request.retry_until_ns  # That is the order of arrival.
-
-    def on_sent_to_leader(self, read: Request) -> None:
-        """Makes the later pipelined reads of its slot follow `read` to the leader, until it has its reply."""
-        if self._oldest_at_leader(read.slot) is None:
-            self._sent_to_leader[read.slot] = deque()
-        self._sent_to_leader[read.slot].append(read)
-
-    def _oldest_at_leader(self, slot: int) -> Request | None:
-        """Returns the first read of `slot` that still waits for the leader's reply, and forgets those before it."""
-        reads = self._sent_to_leader.get(slot)
-        while reads and reads[0].replied:
-            reads.popleft()
-        return reads[0] if reads else None
-
-    def _redirect_in_order(self, request: Request) -> None:
-        """Redirects a read, and records that at once, so that no pipelined read overtakes it in this turn."""
-        self._pending.redirect(request, self._shard)
-        self.on_sent_to_leader(request)
-
     def _retry(self, request: Request) -> None:
         self._readable.append(request)
         self._wake()
 
     def _read(self, request: Request, machine: StateMachine, now_ns: int) -> int:
-        """Does one read, and replies to it, defers it or redirects it. Returns the size of its result in bytes, or
-        `_PARKED` if it is deferred.
+        """Does one read, and replies to it, defers it or redirects it. Returns the size of its result in bytes.
 
         Raises: `NotCached`; `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -360,10 +303,7 @@ class PendingReads:
             self._refuse_unknown(request)
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
             self._pending.redirect(request, self._shard)
-        elif machine.expiring and self._maybe_defer(request, result, machine, now_ms):
-            if not stale and self._raft.role is RaftRole.LEADER:
-                return _PARKED
-        else:
+        elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
             if type(operation) is Get and type(result) is GetResult:
                 self._activity.count_lookup(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:
@@ -407,9 +347,8 @@ class PendingReads:
             request.shard_time_ms = now_ms
         if self._raft.role is RaftRole.LEADER:
             self.deferred.setdefault(renewal, []).append(request)
-            self._parked.keep_place(request)
         else:
-            self._redirect_in_order(request)
+            self._pending.redirect(request, self._shard)
         return True
 
     def _may_miss_writes(self, result: Result) -> bool:
@@ -449,30 +388,8 @@ class PendingReads:
         self.needs_reroute = False
         return released
 
-    def take_parked_before(self, leaving: list[Request]) -> list[Request]:
-        """Removes and returns the parked reads that the requests `leaving` for the leader must not overtake."""
-        parked = self._parked
-        if not parked.by_slot:
-            return []
-        # `retry_until_ns` gives the order of arrival.
-        limits = {each.slot: each.retry_until_ns for each in reversed(leaving) if each.pipelined}
-        taken: list[Request] = []
-        for slot, limit_ns in limits.items():
-            for read in list(parked.by_slot.get(slot, ())):
-                if read.retry_until_ns < limit_ns and not (read.local_only or read.consistency is Consistency.STALE):
-                    reset_attempt(read)
-                    taken.append(read)
-                    parked.remove_and_wake_next(read)
-        if gone := set(taken):
-            self._readable = deque([read for read in self._readable if read not in gone])
-            for reads in self.deferred.values():
-                reads[:] = [read for read in reads if read not in gone]
-        return [read for read in taken if not read.replied]
-
     def drop_replied(self) -> None:
         """Forgets the waiting reads that have had their reply, such as a timeout."""
-        for read in [read for reads in self.deferred.values() for read in reads if read.replied]:
-            self._parked.remove_and_wake_next(read)
         for reads in (
             self._queue,
             *self._rounds.values(),
@@ -488,5 +405,4 @@ class PendingReads:
         self._confirmed.clear()
         self._readable.clear()
         self._parked.by_slot.clear()
-        self._sent_to_leader.clear()
         self.deferred.clear()

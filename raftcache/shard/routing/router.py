@@ -267,10 +267,6 @@ class Router:
             if replica is not None:
                 # It may have lost leadership in this turn, and the requests queued there came first.
                 self.reroute_queued(replica)
-                waiting = replica.reads.take_parked_before(waiting) + waiting
-                for request in waiting:
-                    if not request.operation.writes():
-                        replica.reads.on_sent_to_leader(request)
             waiting = self._refuse_local_only(shard, waiting)
         if self._parked.get(shard):
             self._park(shard, waiting, now_ns)

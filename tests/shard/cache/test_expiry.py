@@ -1,15 +1,11 @@
 """Keys with a TTL in a cluster: never early, never back, and on time whatever happens to leaders and wall clocks."""
 
-from unittest.mock import Mock, patch
-
 import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
-from raftcache.shard.replica.pending_requests import reset_attempt
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.messages import READ_CLOCKS
-from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, PutMany, TimeToLive, TtlKind
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
@@ -243,110 +239,6 @@ def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_space(nodes: I
     space_guard.write_refusal, space_guard.refuses_deletes = "full", True
     advance(nodes, 5)
     assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
-
-
-def read_in_order(node: InProcessNode, keys: list[bytes], *, first_timeout_ns: int = 1 << 50) -> list[Reply]:
-    """Pipelines gets of keys in one slot. Returns the list that gets their replies, whose tokens count from 0."""
-    reads = [Request(at, Get(key), slot_of(key), 1 << 60, pipelined=at > 0) for at, key in enumerate(keys)]
-    reads[0].deadline_ns = node.clock.monotonic_ns() + first_timeout_ns
-    replies: list[Reply] = []
-    node.server.submit(reads, Mock(deliver=replies.extend))
-    return replies
-
-
-@pytest.mark.parametrize("node", [1, 2], ids=["leader", "follower"])
-@pytest.mark.parametrize(("kind", "ttl_ms"), [(TtlKind.FIXED, 40), (TtlKind.SLIDING, 60)])
-def test_no_pipelined_read_overtakes_one_that_needs_an_entry(
-    nodes: InProcessCluster, node: int, kind: TtlKind, ttl_ms: int
-) -> None:
-    """It would see an older state than the read before it."""
-    put(nodes, ttl_ms, kind)
-    advance(nodes, 50)
-    replies = read_in_order(nodes[node], [KEY, b"{k}other"])
-    nodes.until(lambda: len(replies) == 2, "the reads")
-    assert [(0, GetResult), (1, GetResult)] == [(each.token, type(each.result)) for each in replies]
-
-
-def test_no_pipelined_read_overtakes_one_that_a_follower_has_forwarded(nodes: InProcessCluster) -> None:
-    """The follower begins to serve reads again while the first one is on its way."""
-    follower, calls = nodes[2], []
-    follower.replica().reads._backoff_until_ns = follower.clock.monotonic_ns() + 1
-    second = PendingRequest(Request(None, Get(KEY), slot_of(KEY), 1 << 60, pipelined=True))
-    with patch.object(nodes, "call", calls.append):
-        first = nodes.get(follower, KEY)
-        advance(nodes, 1)
-        follower.server.submit([second.request], second)
-        nodes.run()
-    put(nodes, HOUR_MS)
-    for call in calls:
-        nodes.call(call)
-    nodes.run()
-    assert first.result.revision <= second.result.revision
-
-
-def test_a_parked_stale_read_leaves_its_place_when_it_is_redirected(nodes: InProcessCluster) -> None:
-    """A redirect makes it linearizable."""
-    parked, read = (
-        nodes[1].replica().reads._parked,
-        Request(None, Get(KEY), slot_of(KEY), 0, consistency=Consistency.STALE),
-    )
-    parked.add(read, is_cached=True)
-    reset_attempt(read)
-    parked.remove(read)
-    assert {} == parked.by_slot
-
-
-def test_pipelined_reads_share_the_entry_that_renews_their_keys(nodes: InProcessCluster) -> None:
-    """They are served in order, but do not each wait for a commit."""
-    keys = [b"{k}%d" % number for number in range(20)]
-    for key in keys:
-        nodes.ask(nodes[1], Put(key, b"", ttl_ms=60, ttl_kind=TtlKind.SLIDING))
-    advance(nodes, 50)
-    before = nodes[1].replica().raft.applied
-    replies = read_in_order(nodes[1], keys)
-    nodes.run()
-    assert [(at, 60) for at in range(20)] == [(each.token, each.result.entry.ttl_ms) for each in replies]
-    assert 1 == nodes[1].replica().raft.applied - before
-
-
-def test_a_read_behind_a_renewal_renews_no_key_that_is_not_due(nodes: InProcessCluster) -> None:
-    """A renewal writes the whole record."""
-    put(nodes, 60, TtlKind.SLIDING)
-    nodes.ask(nodes[1], Put(b"{k}other", b"", ttl_ms=HOUR_MS, ttl_kind=TtlKind.SLIDING))
-    advance(nodes, 50)
-    replies = read_in_order(nodes[1], [KEY, b"{k}other"])
-    nodes.run()
-    assert [60, HOUR_MS - 50] == [each.result.entry.ttl_ms for each in replies]
-
-
-def test_a_stale_read_does_not_wait_behind_one_that_needs_a_quorum(nodes: InProcessCluster) -> None:
-    """The entry for the first read is never proposed."""
-    put(nodes, 5)
-    nodes[1].engine.expiry._renewing.add(nodes[1].replica())
-    advance(nodes, 5)
-    first = nodes.get(nodes[1], KEY)
-    stale = PendingRequest(
-        Request(None, Get(KEY), slot_of(KEY), 1 << 60, consistency=Consistency.STALE, pipelined=True)
-    )
-    nodes[1].server.submit([stale.request], stale)
-    nodes.run()
-    assert ([], GetResult) == (first.replies, type(stale.result))
-
-
-@pytest.mark.parametrize("end", ["refused", "timed out"])
-def test_a_read_that_gets_no_entry_holds_up_no_later_one(nodes: InProcessCluster, end: str) -> None:
-    """Its slot is free again once it has failed."""
-    put(nodes, 5)
-    engine = nodes[1].engine
-    if end == "refused":
-        engine.space_guard.write_refusal, engine.space_guard.refuses_deletes = "full", True
-    else:
-        engine.expiry._renewing.add(nodes[1].replica())
-    advance(nodes, 5)
-    replies = read_in_order(nodes[1], [KEY, b"{k}other"], first_timeout_ns=50_000_000)
-    nodes.run()
-    nodes.tick(3)
-    assert [(0, True), (1, False)] == [(each.token, isinstance(each.result, Exception)) for each in replies]
 
 
 def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:

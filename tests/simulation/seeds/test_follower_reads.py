@@ -35,7 +35,9 @@ def test_a_broken_follower_read_is_caught(bug: str, invariant: str) -> None:
 @pytest.mark.slow
 def test_waiting_for_pages_keeps_order_and_linearizability() -> None:
     """Reads, entries and flushes wait for pages while leaders and members change, and no invariant is violated."""
-    assert_passes_with({"pages prefetched": 200, "pipelined reads compared": 20}, reading_cold_pages)
+    assert_passes_with(
+        {"pages prefetched": 200, "pipelined reads compared": 20, "pipelined reads repeated": 1}, reading_cold_pages
+    )
 
 
 @pytest.mark.slow

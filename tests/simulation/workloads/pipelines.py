@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
+from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import Request
+from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -136,25 +137,35 @@ class Pipeline:
         self._later(self._go_on, self.world.plan.pause_ms_max + 1)
 
     def _read_in_order(self) -> None:
-        """Sends both keys' reads to one replica, without waiting for the first reply."""
-        node, revisions = self._node(), {}
+        """Sends three reads through one node, as a gRPC pipeline does. The last one is sent a little later."""
+        node, sequencer, revisions = self._node(), SlotSequencer(list), {}
         if node is None:
             return
+        keys, generation = self.random.sample(self._keys(), 2), node.generation
+        slot = slot_of(keys[0])
 
-        def answered(position: int, result: Result | RaftCacheError | None) -> None:
-            if isinstance(result, GetResult):
-                revisions[position] = result.revision
-            if len(revisions) == 2:
+        def submit_ready() -> None:
+            for read in sequencer.take_ready():
+                if node.generation == generation and node.engine is not None:
+                    self.world.submit(node, read, CallbackSink(answered))
+
+        def send(position: int) -> None:
+            sequencer.admit(Request(position, Get(keys[position % 2]), slot, node.clock.monotonic_ns() + TIMEOUT_NS))
+            submit_ready()
+
+        def answered(reply: Reply) -> None:
+            if not sequencer.on_reply(slot, reply):
+                self.world.checker.count("pipelined reads repeated")
+            elif isinstance(reply.result, GetResult):
+                revisions[reply.token] = reply.result.revision
                 self.world.checker.count("pipelined reads compared")
-                if revisions[1] < revisions[0]:
+                if [revisions[position] for position in sorted(revisions)] != sorted(revisions.values()):
                     self.world.fail("pipelined reads", f"node {node.node} served them at the revisions {revisions}")
+            submit_ready()
 
-        for position, key in enumerate(self.random.sample(self._keys(), 2)):
-            deadline_ns = node.clock.monotonic_ns() + TIMEOUT_NS
-            read = Request(
-                None, Get(key), slot_of(key), deadline_ns, self.shard, local_only=True, pipelined=position > 0
-            )
-            self._submit(node, read, partial(answered, position))
+        send(0)
+        send(1)
+        self._later(partial(send, 2), 10)
 
     def _draw(self) -> Put | Delete | CompareAndSwap | Transaction:
         draw, (one, other) = self.random, self._keys()

@@ -8,6 +8,9 @@ Rules of this file:
   `on_reply`.
 - Reads of one slot run concurrently, and so do writes. But a read waits for the writes before it, and a write for the
   reads before it. Otherwise a linearizable read could miss a write that is still in flight.
+- Concurrent reads may overtake each other, as when one goes to the leader or waits for a log entry. The reply of a read
+  that did is discarded with all later ones, and those reads are sent again (Go-Back-N). A stale read is never repeated,
+  because it may see an older state anyway.
 - The log keeps concurrent writes in order, unless the node retries one of them by itself. So they are marked `ordered`,
   which forbids that. A write that is alone on its slot may still be retried, which hides a change of leaders from the
   caller; writes that arrive meanwhile wait for its reply.
@@ -22,33 +25,84 @@ rarely wait for each other. A pinned namespace has one slot, so all its operatio
 Redis.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftcache.errors import WrongShard
+from raftcache.errors import RaftCacheError, WrongShard
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import Reply, Request
+from raftcache.shard.request import Consistency, Reply, Request, state_version
 
 _READ: Final = 0
 _WRITE: Final = 1
 _SESSION_WRITE: Final = 2
+_UNLIMITED: Final = 1 << 30
 
 
-class _BoundWrites:
-    """Concurrent writes on one slot that all go to one fixed shard. If they were routed by slot, a split could let a
-    later write overtake an earlier one.
-    """
+class _Group:
+    """Requests of one kind that run concurrently on one slot."""
 
-    __slots__ = ("is_refused", "requests", "shard")
+    def __init__(self) -> None:
+        self.requests: OrderedDict[object, Request] = OrderedDict()
+        """The requests that may have to be repeated, by token, in order of arrival."""
+        self.must_repeat = False
+        """Whether any reply was not final."""
 
-    def __init__(self, shard: ShardId) -> None:
-        self.shard = shard
-        self.requests: dict[object, Request] = {}
-        """The writes that are in flight or were refused with `WrongShard`, by token, in order of arrival."""
-        self.is_refused = False
-        """Whether the shard has refused one of the writes because a split has closed it."""
+    def add(self, request: Request) -> None:
+        """Adds the next request, and marks it for the node."""
+        raise NotImplementedError
+
+    def accept(self, reply: Reply) -> bool:
+        """Returns whether `reply` is final. Otherwise its request stays in `requests`."""
+        raise NotImplementedError
+
+
+class _ReadGroup(_Group):
+    """Reads whose results count only if they arrive in order, and none is older than the one before."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._version = (0, 0, 0)
+        """The highest `state_version` of a final reply."""
+
+    def add(self, request: Request) -> None:
+        request.pipelined = bool(self.requests)
+        self.requests[request.token] = request
+
+    def accept(self, reply: Reply) -> bool:
+        if not isinstance(reply.result, RaftCacheError):
+            read, version = self.requests[reply.token], state_version(reply)
+            is_older = version < self._version
+            # Keeping an early result until it can be compared would take memory that no limit counts.
+            is_early = next(iter(self.requests)) is not read.token
+            if (is_older or is_early) and read.consistency is not Consistency.STALE:
+                return False
+            if not is_older:
+                self._version = version
+        del self.requests[reply.token]
+        return True
+
+
+class _WriteGroup(_Group):
+    """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated if it has closed."""
+
+    def __init__(self, shard: ShardId | None) -> None:
+        super().__init__()
+        self._shard = shard
+
+    def add(self, request: Request) -> None:
+        request.ordered = True
+        if self._shard is not None:
+            request.shard = self._shard
+            self.requests[request.token] = request
+
+    def accept(self, reply: Reply) -> bool:
+        if self._shard is not None:
+            if isinstance(reply.result, WrongShard):
+                return False
+            del self.requests[reply.token]
+        return True
 
 
 @dataclass(slots=True)
@@ -59,16 +113,20 @@ class _SlotQueue:
     """What the requests in flight are: `_READ`, `_WRITE` or `_SESSION_WRITE`."""
     in_flight: int
     """The number of requests that were released to the node and have no reply yet. Invariant: it is at least 1."""
-    unordered_write: Request | None
-    """The write that is in flight alone and is not marked `ordered`, so that the node may retry it; or None."""
+    lone: Request | None
+    """The request in flight, until another one joins it. A lone write is not marked `ordered`, so the node may retry it."""
     round: int
-    """The sequencer's count of `take_ready` calls when `unordered_write` became ready. If the count has grown since,
-    the write is already submitted, and it is too late to mark it `ordered`.
+    """The sequencer's count of `take_ready` calls when `lone` became ready. If the count has grown since, the
+    request is already submitted, and it is too late to mark it `ordered`.
     """
     waiting: deque[Request] = field(default_factory=deque)
     """The requests that wait for those in flight, in order of arrival."""
-    bound: _BoundWrites | None = None
-    """The writes in flight and their shard, if they are marked `ordered` and have no session. Otherwise None."""
+    group: _Group | None = None
+    """The requests in flight, unless there is only `lone`."""
+    read_window: int = _UNLIMITED
+    """The most reads in flight. It shrinks to half of the reads that must be repeated, and each final reply adds one.
+    So the repeats are at most proportional to the number of reads.
+    """
 
 
 class SlotSequencer:
@@ -92,63 +150,70 @@ class SlotSequencer:
         kind = _kind_of(request)
         queue = self._queues.get(request.slot)
         if queue is None:
-            self._queues[request.slot] = _SlotQueue(kind, 1, None if kind == _READ else request, self._round)
+            self._queues[request.slot] = _SlotQueue(kind, 1, request, self._round)
             self._ready.append(request)
             return
-        unordered_submitted = queue.unordered_write is not None and queue.round != self._round
-        shard_is_closed = queue.bound is not None and queue.bound.is_refused
-        if queue.waiting or queue.kind != kind or unordered_submitted or shard_is_closed:
-            queue.waiting.append(request)
-        else:
+        if not queue.waiting and self._can_join(queue, kind):
             self._join(queue, request)
+        else:
+            queue.waiting.append(request)
 
     def on_reply(self, slot: Slot, reply: Reply) -> bool:
         """Records the reply to one request on `slot`. Once none is in flight, the next reads or writes become ready.
 
-        Returns True if the reply is final. False means that a split has moved the slot, and the write will be retried.
+        Returns True if the reply is final. Otherwise the request will be sent again: it is a read that has overtaken
+        another, or a write whose slot a split has moved.
         """
         queue = self._queues[slot]
         queue.in_flight -= 1
         assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
-        bound, is_final = queue.bound, True
-        if bound is not None:
-            if isinstance(reply.result, WrongShard):
-                bound.is_refused, is_final = True, False
-            else:
-                del bound.requests[reply.token]
+        is_final = True
+        if queue.group is None or queue.group.accept(reply):
+            queue.read_window += 1
+        else:
+            queue.group.must_repeat, is_final = True, False
         if not queue.in_flight:
             self._release_next(slot, queue)
         return is_final
 
     def _release_next(self, slot: Slot, queue: _SlotQueue) -> None:
-        """Makes the next requests on an idle `slot` ready. Writes that a closed shard has refused go first."""
-        refused = [] if queue.bound is None else [_new_attempt(each) for each in queue.bound.requests.values()]
-        queue.waiting.extendleft(reversed(refused))
+        """Makes the next requests on an idle `slot` ready. Those that must be repeated go first."""
+        group, goes_alone = queue.group, False
+        if group is not None and group.must_repeat:
+            queue.waiting.extendleft([_new_attempt(each) for each in reversed(group.requests.values())])
+            if queue.kind == _READ:
+                queue.read_window = (len(group.requests) + 1) // 2
+            else:
+                goes_alone = True
         if not queue.waiting:
             del self._queues[slot]
             return
         first = queue.waiting.popleft()
-        queue.kind, queue.in_flight, queue.round, queue.bound = _kind_of(first), 1, self._round, None
-        queue.unordered_write = None if queue.kind == _READ else first
+        queue.kind, queue.in_flight, queue.lone, queue.round, queue.group = _kind_of(first), 1, first, self._round, None
         self._ready.append(first)
-        while queue.waiting and not refused and _kind_of(queue.waiting[0]) == queue.kind:
+        while queue.waiting and not goes_alone and self._can_join(queue, _kind_of(queue.waiting[0])):
             self._join(queue, queue.waiting.popleft())
 
+    def _can_join(self, queue: _SlotQueue, kind: int) -> bool:
+        """Returns whether a request of `kind` may run alongside the requests in flight on its slot."""
+        if kind != queue.kind or (queue.group is not None and queue.group.must_repeat):
+            return False
+        if kind == _READ:
+            return queue.in_flight < queue.read_window
+        return queue.lone is None or queue.round == self._round
+
     def _join(self, queue: _SlotQueue, request: Request) -> None:
-        """Lets `request` run alongside the requests in flight on its slot. A read is marked `pipelined`, and all
-        writes `ordered`.
-        """
-        if queue.kind == _READ:
-            request.pipelined = True
-        else:
-            first = queue.unordered_write
-            if first is not None:
-                # The node does not have it yet, so it can still be marked as ordered.
-                queue.unordered_write = None
-                if queue.kind == _WRITE and (owner := self._slot_owners()[request.slot]) >= 0:
-                    queue.bound = _BoundWrites(owner)
-                _mark_ordered(first, queue.bound)
-            _mark_ordered(request, queue.bound)
+        """Lets `request` run alongside the requests in flight on its slot."""
+        if queue.group is None:
+            assert queue.lone is not None
+            if queue.kind == _READ:
+                queue.group = _ReadGroup()
+            else:
+                owner = self._slot_owners()[request.slot] if queue.kind == _WRITE else -1
+                queue.group = _WriteGroup(ShardId(owner) if owner >= 0 else None)
+            queue.group.add(queue.lone)
+            queue.lone = None
+        queue.group.add(request)
         queue.in_flight += 1
         self._ready.append(request)
 
@@ -172,23 +237,13 @@ def _kind_of(request: Request) -> int:
     return _WRITE if request.stamp is None else _SESSION_WRITE
 
 
-def _mark_ordered(write: Request, bound: _BoundWrites | None) -> None:
-    """Forbids the node to retry `write`. If `bound` is given, it also addresses the write to `bound.shard`."""
-    write.ordered = True
-    if bound is not None:
-        write.shard = bound.shard
-        bound.requests[write.token] = write
-
-
-def _new_attempt(refused: Request) -> Request:
-    """Returns the retry of a write that a closed shard has refused. The retry goes to the slot's current owner. The
-    write must not belong to a session.
-    """
+def _new_attempt(request: Request) -> Request:
+    """Returns the retry of a linearizable request without a session. It goes to the slot's current owner."""
     return Request(
-        refused.token,
-        refused.operation,
-        refused.slot,
-        refused.deadline_ns,
-        namespaces_epoch=refused.namespaces_epoch,
-        traceparent=refused.traceparent,
+        request.token,
+        request.operation,
+        request.slot,
+        request.deadline_ns,
+        namespaces_epoch=request.namespaces_epoch,
+        traceparent=request.traceparent,
     )

@@ -37,7 +37,7 @@ from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import Consistency, Reply, Request, state_version
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteKeys,
@@ -218,14 +218,14 @@ class MergedPuts(_PutManySender):
 
 class MergedReads(Sender):
     """Sends one client's consecutive reads, the `parts`, concurrently on the fast path, so that a follower can serve
-    them. All are repeated as a leader call if a read fails, or if the revisions show that they ran out of order.
+    them. All are repeated as a leader call if a read fails, or if they ran out of order.
     """
 
     def __init__(self, parts: list[SlotRequest]) -> None:
         self._parts = parts
         self._tokens: list[object] = []
         """The `Request.token` that identifies the reply of each read in flight, in the order of the parts."""
-        self._results: dict[object, object] = {}
+        self._replies: dict[object, Reply] = {}
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         for part in self._parts:
@@ -244,13 +244,13 @@ class MergedReads(Sender):
             self._tokens.append(built.token)
 
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
-        self._results[reply.token] = reply.result
-        if len(self._results) < len(self._parts):
+        self._replies[reply.token] = reply
+        if len(self._replies) < len(self._parts):
             return
         results = self._results_in_order()
         # The tokens refer to this sender, and the cycle would be left to the garbage collector.
         self._tokens.clear()
-        self._results.clear()
+        self._replies.clear()
         if results is None:
             fall_back(request)
             context.send(request)
@@ -260,13 +260,16 @@ class MergedReads(Sender):
             )
 
     def _results_in_order(self) -> list[GetResult] | None:
-        """Returns the result of each read, or None if a read has failed or saw an older revision than the one before."""
+        """Returns the result of each read, or None if a read has failed or saw an older state than the one before."""
         results: list[GetResult] = []
+        previous = (0, 0, 0)
         for token in self._tokens:
-            result = self._results[token]
-            if not isinstance(result, GetResult) or (results and result.revision < results[-1].revision):
+            reply = self._replies[token]
+            result = reply.result
+            if not isinstance(result, GetResult) or (version := state_version(reply)) < previous:
                 return None
             results.append(result)
+            previous = version
         return results
 
 

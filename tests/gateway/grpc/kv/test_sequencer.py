@@ -1,12 +1,14 @@
 """Operations on one slot keep their order."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftcache.errors import Unavailable
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
-from raftcache.ids import Revision, ShardId, Slot
-from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.operations import Get, Put, WriteResult
+from raftcache.ids import Index, Revision, ShardId, Slot
+from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.statemachine.operations import Get, GetResult, Put, WriteResult
 
 A, B = Slot(1), Slot(2)
 DONE = Reply(None, WriteResult(Revision(1)))
@@ -18,6 +20,22 @@ def write(slot: Slot = A, token: object = None) -> Request:
 
 def read(slot: Slot = A, token: object = None) -> Request:
     return Request(token, Get(b"k"), slot, 0)
+
+
+def served(token: object, shard: int = 1, index: int = 1, revision: int = 1) -> Reply:
+    return Reply(token, GetResult(Revision(revision), None), ShardId(shard), Index(index))
+
+
+def reading(count: int, stale: int | None = None) -> SlotSequencer:
+    """Returns a sequencer with `count` reads in flight, whose tokens count from 0. The one with token `stale` is stale."""
+    order = SlotSequencer(list)
+    for token in range(count):
+        request = read(token=token)
+        if token == stale:
+            request.consistency = Consistency.STALE
+        order.admit(request)
+    assert [token > 0 for token in range(count)] == [each.pipelined for each in order.take_ready()]
+    return order
 
 
 def test_slots_do_not_wait_for_each_other() -> None:
@@ -44,15 +62,15 @@ def test_a_read_waits_for_the_write_before_it() -> None:
 def test_a_write_waits_for_the_reads_before_it() -> None:
     """A write is released when the last read before it has its response."""
     order = SlotSequencer(lambda: [ShardId(1)] * 3)
-    reads = [read(), read()]
+    reads = [read(token=0), read(token=1)]
     for request in reads:
         order.admit(request)
     last = write()
     order.admit(last)
     assert order.take_ready() == reads
-    order.on_reply(A, DONE)
+    order.on_reply(A, served(0))
     assert order.take_ready() == []
-    order.on_reply(A, DONE)
+    order.on_reply(A, served(1))
     assert order.take_ready() == [last]
 
 
@@ -84,6 +102,57 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     assert order.take_ready() == [joining], "ordered writes let further ones join"
 
 
+@pytest.mark.parametrize("stale", [None, 0])
+@pytest.mark.parametrize(
+    ("version", "is_final"),
+    [((2, 5, 5), True), ((3, 1, 5), True), ((1, 9, 5), False), ((2, 4, 5), False), ((2, 5, 4), False)],
+)
+def test_a_read_that_saw_an_older_state_is_repeated(
+    version: tuple[int, ...], is_final: bool, stale: int | None
+) -> None:
+    """The state may be older by a split, by an entry, or by a command within an entry."""
+    order = reading(2, stale)
+    assert order.on_reply(A, served(0, 2, 5, 5))
+    assert is_final == order.on_reply(A, served(1, *version))
+    assert ([] if is_final else [1]) == [each.token for each in order.take_ready()]
+
+
+def test_an_early_read_is_repeated_before_all_later_requests() -> None:
+    """An error is final wherever it comes."""
+    order = reading(5)
+    assert not order.on_reply(A, served(1))
+    order.admit(read(token=5))
+    assert [] == order.take_ready()
+    replies = [Reply(2, Unavailable("down")), served(0), served(3), served(4)]
+    assert [True, True, False, False] == [order.on_reply(A, reply) for reply in replies]
+    for tokens in ([1, 3], [4, 5]):
+        assert tokens == [each.token for each in order.take_ready()]
+        assert all(order.on_reply(A, served(token)) for token in tokens)
+
+
+def test_a_stale_read_is_never_repeated() -> None:
+    """It does not wait for a read that needs a quorum, and its old state does not excuse that of the next read."""
+    assert reading(2, stale=1).on_reply(A, served(1))
+    order = reading(3, stale=1)
+    assert [True, True, False] == [order.on_reply(A, served(at, index=index)) for at, index in enumerate((5, 3, 4))]
+
+
+@pytest.mark.parametrize(
+    ("bad_rounds", "attempts_max", "rounds_max"), [(1, 2_000, 3), (9, 3_000, 25), (1_000, 4_000, 1_000)]
+)
+def test_repeated_reads_cost_bounded_work(bad_rounds: int, attempts_max: int, rounds_max: int) -> None:
+    """In a bad round the replies come in reverse order. Afterwards the reads soon run concurrently again."""
+    order, rounds = SlotSequencer(list), []
+    for token in range(1_000):
+        order.admit(read(token=token))
+    while ready := order.take_ready():
+        for request in reversed(ready) if len(rounds) < bad_rounds else ready:
+            order.on_reply(A, served(request.token))
+        rounds.append(len(ready))
+    assert sum(rounds) <= attempts_max
+    assert len(rounds) <= rounds_max
+
+
 def test_nothing_is_released_after_the_stream_ends() -> None:
     """Requests that were waiting when the stream ended are dropped."""
     order = SlotSequencer(lambda: [ShardId(1)] * 3)
@@ -106,18 +175,19 @@ def test_nothing_is_released_after_the_stream_ends() -> None:
     )
 )
 def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, int, bool]]) -> None:
-    """Under any schedule a slot's requests leave in order, reads never overlap writes, and a retryable write is alone."""
+    """Under any schedule a slot's requests stay in order, reads never overlap writes, and a retryable write is alone."""
     order = SlotSequencer(lambda: [ShardId(1)] * 3)
     in_flight: list[tuple[Request, bool]] = []
     admitted: dict[Slot, list[int]] = {}
-    handed: dict[Slot, list[int]] = {}
+    effects: dict[Slot, list[int]] = {}
     number = 0
 
     def release_ready() -> None:
         for request in order.take_ready():
             assert isinstance(request.token, tuple)
             in_flight.append((request, request.token[1]))
-            handed.setdefault(request.slot, []).append(request.token[0])
+            if request.token[1]:
+                effects.setdefault(request.slot, []).append(request.token[0])
         for slot in admitted:
             kinds = [(request, writes) for request, writes in in_flight if request.slot == slot]
             assert len({writes for _, writes in kinds}) <= 1, f"reads and writes of slot {slot} are in flight together"
@@ -125,8 +195,11 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
             assert not free_writes or len(kinds) == 1, f"a write of slot {slot} could be tried again behind another"
 
     def respond(position: int) -> None:
-        request, _ = in_flight.pop(position % len(in_flight))
-        order.on_reply(request.slot, Reply(request.token, DONE.result))
+        request, writes = in_flight.pop(position % len(in_flight))
+        if writes:
+            assert order.on_reply(request.slot, Reply(request.token, DONE.result))
+        elif order.on_reply(request.slot, served(request.token)):
+            effects.setdefault(request.slot, []).append(request.token[0])
 
     for what, argument, writes in steps:
         if what == "admit":
@@ -142,4 +215,4 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
     while in_flight:
         respond(0)
         release_ready()
-    assert handed == admitted
+    assert admitted == effects
