@@ -10,7 +10,7 @@ Rules of this file:
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
@@ -176,8 +176,11 @@ class Submitter(Protocol):
         """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""
 
 
+STATE_VERSION_MIN: Final = (0, 0, 0)
+
+
 def state_version(reply: Reply) -> tuple[int, int, int]:
-    """Returns the version of the state that a successful read of a key has seen. A slot's versions only rise.
+    """Returns the version of the state that a successful `Get` or `TimeToLive` has seen. A slot's versions only rise.
 
     The children of a split have higher ids than their parent. The index counts because an entry can make a key expire
     without a new revision, and the revision because reads are also served between the commands of one entry.

@@ -40,7 +40,7 @@ from raftcache.controller.balancer import planner, score
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
-from raftcache.gateway.grpc.kv.sequencer import _ReadGroup
+from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -793,10 +793,10 @@ def read_before_its_index_is_applied(patch: Patches) -> None:
     on_applied = patch.set(PendingReads, "on_applied", lambda self, through: on_applied(self, Index(1 << 62)))
 
 
-@_bug("a pipelined read is served before an earlier one that waits for the disk", "order of a pipeline", "cold pages")
+@_bug("a pipelined read passes one that waits for the disk, and is accepted", "order of a pipeline", "cold pages")
 def pipelined_read_passes_parked_one(patch: Patches) -> None:
     patch.set(ParkedReads, "is_behind", lambda self, request: False)
-    patch.set(_ReadGroup, "accept", lambda self, reply: True)
+    patch.set(_ConcurrentReads, "accept", lambda self, reply: True)
 
 
 @_bug("reads do not wait for an entry that waits for the disk", "thesis §6.4", "cold pages")

@@ -158,7 +158,8 @@ class Pipeline:
                 self.world.checker.count("pipelined reads repeated")
             elif isinstance(reply.result, GetResult):
                 revisions[reply.token] = reply.result.revision
-                self.world.checker.count("pipelined reads compared")
+                if len(revisions) > 1:
+                    self.world.checker.count("pipelined reads compared")
                 if [revisions[position] for position in sorted(revisions)] != sorted(revisions.values()):
                     self.world.fail("pipelined reads", f"node {node.node} served them at the revisions {revisions}")
             submit_ready()

@@ -8,9 +8,9 @@ Rules of this file:
   `on_reply`.
 - Reads of one slot run concurrently, and so do writes. But a read waits for the writes before it, and a write for the
   reads before it. Otherwise a linearizable read could miss a write that is still in flight.
-- Concurrent reads may overtake each other, as when one goes to the leader or waits for a log entry. The reply of a read
-  that did is discarded with all later ones, and those reads are sent again (Go-Back-N). A stale read is never repeated,
-  because it may see an older state anyway.
+- Concurrent reads may overtake each other, as when one goes to the leader or waits for a log entry. A result that comes
+  early, or is older than an accepted one, is discarded with all later ones, and those reads are sent again (Go-Back-N).
+  An error is final. So is the result of a stale read, unless a redirect or a retry has made that read linearizable.
 - The log keeps concurrent writes in order, unless the node retries one of them by itself. So they are marked `ordered`,
   which forbids that. A write that is alone on its slot may still be retried, which hides a change of leaders from the
   caller; writes that arrive meanwhile wait for its reply.
@@ -32,7 +32,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError, WrongShard
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import Consistency, Reply, Request, state_version
+from raftcache.shard.request import STATE_VERSION_MIN, Consistency, Reply, Request, state_version
 
 _READ: Final = 0
 _WRITE: Final = 1
@@ -40,7 +40,7 @@ _SESSION_WRITE: Final = 2
 _UNLIMITED: Final = 1 << 30
 
 
-class _Group:
+class _ConcurrentRequests:
     """Requests of one kind that run concurrently on one slot."""
 
     def __init__(self) -> None:
@@ -58,12 +58,12 @@ class _Group:
         raise NotImplementedError
 
 
-class _ReadGroup(_Group):
+class _ConcurrentReads(_ConcurrentRequests):
     """Reads whose results count only if they arrive in order, and none is older than the one before."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._version = (0, 0, 0)
+        self._version = STATE_VERSION_MIN
         """The highest `state_version` of a final reply."""
 
     def add(self, request: Request) -> None:
@@ -84,7 +84,7 @@ class _ReadGroup(_Group):
         return True
 
 
-class _WriteGroup(_Group):
+class _ConcurrentWrites(_ConcurrentRequests):
     """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated if it has closed."""
 
     def __init__(self, shard: ShardId | None) -> None:
@@ -121,16 +121,18 @@ class _SlotQueue:
     """
     waiting: deque[Request] = field(default_factory=deque)
     """The requests that wait for those in flight, in order of arrival."""
-    group: _Group | None = None
-    """The requests in flight, unless there is only `lone`."""
+    concurrent: _ConcurrentRequests | None = None
+    """The requests that run concurrently, or None while `lone` is set."""
     read_window: int = _UNLIMITED
-    """The most reads in flight. It shrinks to half of the reads that must be repeated, and each final reply adds one.
-    So the repeats are at most proportional to the number of reads.
+    """The most reads in flight. It is halved when reads must be repeated once more, and each final reply adds one. That
+    keeps the total work linear. A first repeat usually succeeds, because pages are loaded and TTLs renewed by then.
     """
+    repeated_reads: int = 0
+    """How many more final replies it takes until all repeated reads have theirs."""
 
 
 class SlotSequencer:
-    """Holds back each request of a stream or batch while it could overtake an earlier one on its slot.
+    """Keeps the requests of a stream or batch in order on each slot, by holding them back or repeating them.
 
     A request is *ready* once it may be submitted to the node. Concurrent writes are marked `ordered`, which forbids the
     node to retry them.
@@ -161,42 +163,46 @@ class SlotSequencer:
     def on_reply(self, slot: Slot, reply: Reply) -> bool:
         """Records the reply to one request on `slot`. Once none is in flight, the next reads or writes become ready.
 
-        Returns True if the reply is final. Otherwise the request will be sent again: it is a read that has overtaken
-        another, or a write whose slot a split has moved.
+        Returns True if the reply is final. Otherwise the request will be sent again: it is a read whose result is
+        out of order, or a write whose slot a split has moved.
         """
         queue = self._queues[slot]
         queue.in_flight -= 1
         assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
         is_final = True
-        if queue.group is None or queue.group.accept(reply):
+        if queue.concurrent is None or queue.concurrent.accept(reply):
             queue.read_window += 1
+            queue.repeated_reads = max(0, queue.repeated_reads - 1)
         else:
-            queue.group.must_repeat, is_final = True, False
+            queue.concurrent.must_repeat, is_final = True, False
         if not queue.in_flight:
             self._release_next(slot, queue)
         return is_final
 
     def _release_next(self, slot: Slot, queue: _SlotQueue) -> None:
         """Makes the next requests on an idle `slot` ready. Those that must be repeated go first."""
-        group, goes_alone = queue.group, False
-        if group is not None and group.must_repeat:
-            queue.waiting.extendleft([_new_attempt(each) for each in reversed(group.requests.values())])
+        concurrent, goes_alone = queue.concurrent, False
+        if concurrent is not None and concurrent.must_repeat:
+            queue.waiting.extendleft([_new_attempt(each) for each in reversed(concurrent.requests.values())])
             if queue.kind == _READ:
-                queue.read_window = (len(group.requests) + 1) // 2
+                if queue.repeated_reads:
+                    queue.read_window = (len(concurrent.requests) + 1) // 2
+                queue.repeated_reads = max(queue.repeated_reads, len(concurrent.requests))
             else:
                 goes_alone = True
         if not queue.waiting:
             del self._queues[slot]
             return
         first = queue.waiting.popleft()
-        queue.kind, queue.in_flight, queue.lone, queue.round, queue.group = _kind_of(first), 1, first, self._round, None
+        queue.kind, queue.in_flight, queue.round = _kind_of(first), 1, self._round
+        queue.lone, queue.concurrent = first, None
         self._ready.append(first)
         while queue.waiting and not goes_alone and self._can_join(queue, _kind_of(queue.waiting[0])):
             self._join(queue, queue.waiting.popleft())
 
     def _can_join(self, queue: _SlotQueue, kind: int) -> bool:
         """Returns whether a request of `kind` may run alongside the requests in flight on its slot."""
-        if kind != queue.kind or (queue.group is not None and queue.group.must_repeat):
+        if kind != queue.kind or (queue.concurrent is not None and queue.concurrent.must_repeat):
             return False
         if kind == _READ:
             return queue.in_flight < queue.read_window
@@ -204,16 +210,16 @@ class SlotSequencer:
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
         """Lets `request` run alongside the requests in flight on its slot."""
-        if queue.group is None:
+        if queue.concurrent is None:
             assert queue.lone is not None
             if queue.kind == _READ:
-                queue.group = _ReadGroup()
+                queue.concurrent = _ConcurrentReads()
             else:
                 owner = self._slot_owners()[request.slot] if queue.kind == _WRITE else -1
-                queue.group = _WriteGroup(ShardId(owner) if owner >= 0 else None)
-            queue.group.add(queue.lone)
+                queue.concurrent = _ConcurrentWrites(ShardId(owner) if owner >= 0 else None)
+            queue.concurrent.add(queue.lone)
             queue.lone = None
-        queue.group.add(request)
+        queue.concurrent.add(request)
         queue.in_flight += 1
         self._ready.append(request)
 

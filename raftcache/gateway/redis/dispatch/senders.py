@@ -37,7 +37,7 @@ from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
-from raftcache.shard.request import Consistency, Reply, Request, state_version
+from raftcache.shard.request import STATE_VERSION_MIN, Consistency, Reply, Request, state_version
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteKeys,
@@ -262,7 +262,7 @@ class MergedReads(Sender):
     def _results_in_order(self) -> list[GetResult] | None:
         """Returns the result of each read, or None if a read has failed or saw an older state than the one before."""
         results: list[GetResult] = []
-        previous = (0, 0, 0)
+        previous = STATE_VERSION_MIN
         for token in self._tokens:
             reply = self._replies[token]
             result = reply.result

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import Unavailable
+from raftcache.errors import Unavailable, WrongShard
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.ids import Index, Revision, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
@@ -125,12 +125,22 @@ def test_an_early_read_is_repeated_before_all_later_requests() -> None:
     assert [] == order.take_ready()
     replies = [Reply(2, Unavailable("down")), served(0), served(3), served(4)]
     assert [True, True, False, False] == [order.on_reply(A, reply) for reply in replies]
-    for tokens in ([1, 3], [4, 5]):
-        assert tokens == [each.token for each in order.take_ready()]
-        assert all(order.on_reply(A, served(token)) for token in tokens)
+    assert [1, 3, 4, 5] == [each.token for each in order.take_ready()]
 
 
-def test_a_stale_read_is_never_repeated() -> None:
+def test_reads_stay_concurrent_if_every_repeat_succeeds() -> None:
+    """In a steady stream, the first of each hundred new reads is late, as if it renewed a sliding TTL."""
+    order = SlotSequencer(list)
+    for late in range(0, 1_000, 100):
+        for token in range(late, late + 100):
+            order.admit(read(token=token))
+        tokens = [each.token for each in order.take_ready()]
+        assert list(range(max(0, late - 99), late + 100)) == tokens
+        for token in sorted(tokens, key=late.__eq__):
+            order.on_reply(A, served(token))
+
+
+def test_a_read_that_stays_stale_is_not_repeated() -> None:
     """It does not wait for a read that needs a quorum, and its old state does not excuse that of the next read."""
     assert reading(2, stale=1).on_reply(A, served(1))
     order = reading(3, stale=1)
@@ -138,7 +148,7 @@ def test_a_stale_read_is_never_repeated() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bad_rounds", "attempts_max", "rounds_max"), [(1, 2_000, 3), (9, 3_000, 25), (1_000, 4_000, 1_000)]
+    ("bad_rounds", "attempts_max", "rounds_max"), [(1, 2_000, 2), (9, 4_000, 25), (1_000, 5_000, 1_000)]
 )
 def test_repeated_reads_cost_bounded_work(bad_rounds: int, attempts_max: int, rounds_max: int) -> None:
     """In a bad round the replies come in reverse order. Afterwards the reads soon run concurrently again."""
@@ -151,6 +161,27 @@ def test_repeated_reads_cost_bounded_work(bad_rounds: int, attempts_max: int, ro
         rounds.append(len(ready))
     assert sum(rounds) <= attempts_max
     assert len(rounds) <= rounds_max
+
+
+@pytest.mark.parametrize("arrivals", [(0, 1), (1, 0)])
+def test_a_read_is_compared_with_the_newest_state_before_it(arrivals: tuple[int, int]) -> None:
+    """The state that a stale read has seen counts too, even if its reply comes early."""
+    order = reading(3, stale=1)
+    for token in arrivals:
+        order.on_reply(A, served(token, index=(3, 5)[token]))
+    assert not order.on_reply(A, served(2, index=4))
+
+
+def test_the_first_write_that_a_split_refuses_is_repeated_alone() -> None:
+    """It is routed anew, and keeps its deadline, namespace epoch and trace."""
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
+    for token in range(2):
+        order.admit(Request(token, Put(b"k", b"v"), A, 9, namespaces_epoch=7, traceparent="trace"))
+    for request in order.take_ready():
+        assert not order.on_reply(A, Reply(request.token, WrongShard("split")))
+    (retry,) = order.take_ready()
+    assert (0, None, False) == (retry.token, retry.shard, retry.ordered)
+    assert (9, 7, "trace") == (retry.deadline_ns, retry.namespaces_epoch, retry.traceparent)
 
 
 def test_nothing_is_released_after_the_stream_ends() -> None:
