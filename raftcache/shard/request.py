@@ -89,6 +89,10 @@ class Request:
     """Whether this is a read whose client has earlier reads of its slot in flight. It then stays behind those that
     wait for the disk. It may still overtake others, so the submitter must check the order (`state_version`).
     """
+    repeated: bool = False
+    """Whether this is a read that was served before, but out of order. It counts no hit or miss, and renews no sliding
+    TTL: its first attempt did both, and waiting for a renewal would put it out of order again.
+    """
     response_budget: ResponseBudget | None = None
     """The byte budget of the response, if another node forwarded the request. Once it is spent, further reads are
     skipped, and the forwarding node sends them again.

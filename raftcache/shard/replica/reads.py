@@ -304,7 +304,7 @@ class PendingReads:
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
             self._pending.redirect(request, self._shard)
         elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
-            if type(operation) is Get and type(result) is GetResult:
+            if type(operation) is Get and type(result) is GetResult and not request.repeated:
                 self._activity.count_lookup(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:
                 request.response_budget.bytes_left -= size
@@ -334,6 +334,7 @@ class PendingReads:
             type(operation) is Get
             and type(result) is GetResult
             and result.entry is not None
+            and not request.repeated
             and (needs_renewal(result.entry) if knows_time else result.entry.sliding_ms > 0)
         ):
             renewal = operation.namespace, operation.key

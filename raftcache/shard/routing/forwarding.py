@@ -64,6 +64,7 @@ def encode_requests(
                 request.consistency is Consistency.STALE,
                 request.ordered,
                 request.pipelined,
+                request.repeated,
                 request.namespaces_epoch,
                 spans[request].traceparent() if spans and request in spans else "",
             )
@@ -99,6 +100,7 @@ def decode_requests(
                 local_only=True,
                 ordered=each.ordered,
                 pipelined=each.pipelined,
+                repeated=each.repeated,
                 response_budget=budget,
                 namespaces_epoch=each.namespaces_epoch,
                 traceparent=each.traceparent,

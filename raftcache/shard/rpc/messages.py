@@ -34,6 +34,7 @@ class ForwardedRequest(Packed, gc=False):
     is_stale: bool
     ordered: bool
     pipelined: bool
+    repeated: bool
     namespaces_epoch: U64
     traceparent: Annotated[str, Meta(max_length=55)]
 

@@ -125,7 +125,7 @@ class _SlotQueue:
     """The requests that run concurrently, or None while `lone` is set."""
     read_window: int = _UNLIMITED
     """The most reads in flight. It is halved when reads must be repeated once more, and each final reply adds one. That
-    keeps the total work linear. A first repeat usually succeeds, because pages are loaded and TTLs renewed by then.
+    keeps the total work linear. A first repeat usually succeeds, because it finds its pages loaded and renews no TTL.
     """
     repeated_reads: int = 0
     """How many more final replies it takes until all repeated reads have theirs."""
@@ -250,6 +250,7 @@ def _new_attempt(request: Request) -> Request:
         request.operation,
         request.slot,
         request.deadline_ns,
+        repeated=not request.operation.writes(),
         namespaces_epoch=request.namespaces_epoch,
         traceparent=request.traceparent,
     )

@@ -101,3 +101,22 @@ def test_no_read_overtakes_one_that_needs_an_entry(
     pipeline.get(KEY, OTHER)
     nodes.until(lambda: all(pipeline.replies), "the reads")
     assert written.index < pipeline.replies[0].index <= pipeline.replies[1].index
+
+
+@pytest.mark.parametrize("node", [1, 2], ids=["local", "forwarded"])
+def test_a_repeated_read_renews_no_ttl_and_counts_no_hit(nodes: InProcessCluster, node: int) -> None:
+    """The second key becomes due between the two attempts. Among many sliding keys, some always do."""
+    for key, ttl_ms in ((KEY, 200), (OTHER, 600)):
+        nodes.ask(nodes[1], Put(key, b"v", ttl_ms=ttl_ms, ttl_kind=TtlKind.SLIDING))
+    nodes[2].forward_all_reads()
+    nodes[1].clock.advance_ms(50)
+    pipeline, replies = Pipeline(nodes[node]), []
+    pipeline.get(KEY)
+    pipeline.get(OTHER)
+    with patch.object(pipeline, "deliver", replies.extend):
+        nodes.run()
+    nodes[1].clock.advance_ms(20)
+    pipeline.deliver(replies)
+    nodes.run()
+    assert [200, 530] == [reply.result.entry.ttl_ms for reply in pipeline.replies]
+    assert (2, 0) == nodes[1].server.env.activity.lookups()[0]
