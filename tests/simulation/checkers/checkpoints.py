@@ -57,6 +57,9 @@ class CheckpointChecker:
         """Checks that a manifest that is about to be renamed into place names a whole state in durable storage."""
         if operation == "unlink":
             self._node.world.discards.before_unlink(self._node, path)
+        elif operation == "rename":
+            # A replica without a manifest may give a snapshot the name of a database that it has deleted.
+            self.refused.discard(f"{path}/{DATA_FILE}")
         if operation != "rename" or not path.endswith(f"/{MANIFEST_FILE}"):
             return
         disk, directory = self._node.disk, parent_of(path)
