@@ -165,7 +165,7 @@ class Engine:
         env = self._env
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
-        self.flusher = Flusher(env, self.registry, self.lifecycle)
+        self.flusher = Flusher(env, self.registry, self.lifecycle, self.ready_queue)
         self.write_pacer = pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
         self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
         self.snapshots = SnapshotTransfers(

@@ -239,6 +239,25 @@ def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
     assert writes[0].result.succeeded
 
 
+@pytest.mark.parametrize("drift_bytes", [0, 1 << 30])
+def test_a_flush_does_not_poll_a_replica_that_is_parked_within_an_entry(drift_bytes: int) -> None:
+    """The entry lacks no page itself, as when the flusher was behind. The total of the memtables may be too high."""
+    nodes = InProcessCluster(1, apply_bytes_per_turn=1)
+    leader, ended = nodes.lead(), []
+    engine, replica = leader.engine, leader.replica()
+    for key in KEYS[:20]:
+        nodes.ask(leader, Put(key, b"v"), run=False)
+    while not machine_of(leader).mid_entry:
+        assert leader.scheduler.step()
+    engine.ready_queue.parked[replica.replica_id] = replica
+    engine.flusher._unstored_bytes += drift_bytes
+    engine.flusher.flush(replica, lambda: ended.append(True))
+    assert not all(leader.scheduler.step() for _ in range(1_000)), "the node does not come to rest"
+    engine._unpark(replica)
+    nodes.run()
+    assert [True] == ended
+
+
 def test_work_ends_even_if_no_page_stays_cached() -> None:
     """Pages that are evicted again and again are left to page faults."""
     nodes = InProcessCluster(1)

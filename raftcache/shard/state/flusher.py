@@ -18,6 +18,7 @@ from collections.abc import Callable
 from raftcache.ids import ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
@@ -78,12 +79,15 @@ class Flusher:
     keeps their total memory bounded, and marks a replica as full when its LMDB map nearly is.
     """
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, ready_queue: ReadyQueue
+    ) -> None:
         self._env = env
         self._registry = registry
         self._replicas = registry.replicas
         self._active = registry.active
         self._lifecycle = lifecycle
+        self._ready_queue = ready_queue
         self._timers = env.timers
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
@@ -236,10 +240,10 @@ class Flusher:
         return True
 
     def _waits_for_entry(self, replica: Replica) -> bool:
-        """Returns whether a queued replica has nothing to write until its current entry has got its pages."""
+        """Returns whether a queued replica has nothing to write, and is parked in the middle of an entry."""
         machine = replica.machine
-        is_waiting = machine is not None and machine.waits_for_pages and not machine.write_back.storing
-        return is_waiting and self._registry.is_running(replica)
+        is_waiting = machine is not None and machine.mid_entry and not machine.write_back.storing
+        return is_waiting and replica.replica_id in self._ready_queue.parked and self._registry.is_running(replica)
 
     def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
         """Begins to flush the replica's memtable to LMDB. A flushed state must match exactly one log index, so a
@@ -261,7 +265,9 @@ class Flusher:
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             # While the queue is not empty, `on_applied` leaves it to the slices to bound the memory.
             largest = self._with_largest_memtable()
-            if largest is replica:
+            if largest.machine is None or not largest.machine.write_back.unstored_bytes:
+                self._unstored_bytes = 0  # The total has drifted.
+            elif largest is replica:
                 machine.write_back.begin_storing()
             else:
                 self._store(largest)
