@@ -168,8 +168,8 @@ async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
     for attempt in range(3):
         results = await played(tmp_path / str(attempt), cut, bug=bug, volume="loop")
         assert bool(bug) == bool(results.problems), results.problems
-        # If their hard state reached the disk, nodes notice the loss and refuse to serve: then no lost write can be counted.
-        if results.rounds[0].trials[0].gone:
+        # The kernel may write some files back by itself. Nodes then notice the loss, and repair it or refuse to serve.
+        if not bug or LOST in results.rounds[0].counts:
             break
     assert bool(bug) == (LOST in results.rounds[0].counts)
 
