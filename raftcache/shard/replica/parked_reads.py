@@ -1,7 +1,7 @@
 """The reads at one replica that wait for the disk.
 
 A parked read keeps its read index: any later state is fresh enough too. Other reads pass it, except for `pipelined`
-ones on its slot, which their gateway would then have to repeat.
+ones on its slot. If those passed it, their gateway would have to repeat them.
 """
 
 from collections import OrderedDict

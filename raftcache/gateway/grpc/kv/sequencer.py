@@ -50,7 +50,7 @@ class _ConcurrentRequests:
         """Whether any reply was not final."""
 
     def add(self, request: Request) -> None:
-        """Adds the next request, and marks it for the node."""
+        """Adds the next request, and sets its `pipelined` or `ordered` flag."""
         raise NotImplementedError
 
     def accept(self, reply: Reply) -> bool:
@@ -85,7 +85,7 @@ class _ConcurrentReads(_ConcurrentRequests):
 
 
 class _ConcurrentWrites(_ConcurrentRequests):
-    """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated if it has closed."""
+    """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated after its split."""
 
     def __init__(self, shard: ShardId | None) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ class _SlotQueue:
     keeps the total work linear. A first repeat usually succeeds, because it finds its pages loaded and renews no TTL.
     """
     repeated_reads: int = 0
-    """How many more final replies it takes until all repeated reads have theirs."""
+    """About how many repeated reads have no final reply yet. While there are any, a repeat shrinks `read_window`."""
 
 
 class SlotSequencer:
