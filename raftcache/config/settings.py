@@ -654,6 +654,19 @@ class LimitsSection:
     """The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with the most bytes
     are closed first.
     """
+    idempotency_ttl_ms: int = field(default=300_000, metadata=_duration_ms(100, 86_400_000))
+    """How long a shard remembers an idempotency key. The default allows two minutes of retries, and three more for an
+    attempt that is delayed on its way. The node that receives a call applies its own value.
+    """
+    idempotency_bytes_max: int = field(
+        default=512 * MIB,
+        metadata=_size(
+            1 * KIB,
+            4 * GIB,
+            description="The maximum disk space of a shard for idempotency keys and their results. One user may take "
+            "half of it, by default enough for 20,000 puts a second. Beyond it, writes with a new key are refused.",
+        ),
+    )
 
     @property
     def leader_timeout_ns(self) -> int:

@@ -22,6 +22,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
     reads, caches = engine.pending.read_counts, engine.client_caches
+    machines = [each.machine for each in engine.replicas.values() if each.machine is not None]
     return NodeSample(
         shards=[_sample_replica(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
@@ -37,9 +38,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         disk_read_wait_seconds=node.env.prefetcher.busy_ns / NS_PER_SECOND,
         loop_major_faults=node.env.prefetcher.major_faults(),
         wal_bytes=engine.wal.log_bytes,
-        memtable_bytes=sum(
-            each.machine.write_back.unstored_bytes for each in engine.replicas.values() if each.machine is not None
-        ),
+        memtable_bytes=sum(each.write_back.unstored_bytes for each in machines),
         in_flight_requests=len(engine.pending),
         in_flight_bytes=engine.pending.bytes,
         cache_clients=len(caches.clients),
@@ -69,6 +68,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         reads_redirected=reads.redirected,
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
+        idempotency_bytes=max((each.table.idempotency.index.used_bytes for each in machines), default=0),
     )
 
 

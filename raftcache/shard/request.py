@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
+from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
@@ -103,6 +104,8 @@ class Request:
     """The epoch of the namespace list in which the operation's namespace was looked up. It defaults to the node's epoch
     at submission. A write that waits between lookup and submission must set it, because the list may change meanwhile.
     """
+    idempotency: IdempotencyToken | None = None
+    """The idempotency key of a write that has no `stamp`, or None. It does not affect routing."""
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the forwarding node's. It is empty if there is none."""
     span: Span | None = None

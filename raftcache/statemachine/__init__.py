@@ -18,6 +18,7 @@ millisecond clock that advances only through the log; TTLs are measured in it.
 - `collections`: the trees of hashes, sets, lists, sorted sets and streams, as a leader reads and changes them.
 - `operations`: one class for each read and write, including expiry and eviction.
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
+- `idempotency`: the table of idempotency keys.
 - `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.
 - `model`: plain data types, limits and the format of records.
 

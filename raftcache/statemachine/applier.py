@@ -11,6 +11,7 @@ from typing import Final
 
 from raftcache.errors import (
     InvalidRequest,
+    NamespaceChanged,
     NotCached,
     SessionWindow,
     Unavailable,
@@ -18,12 +19,13 @@ from raftcache.errors import (
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor
+from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.limits import (
     CEILINGS,
     all_fit,
 )
 from raftcache.statemachine.model.results import is_plain
-from raftcache.statemachine.model.slots import slots_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slots_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     Command,
@@ -102,6 +104,8 @@ class EntryApplier:
                 yield from self._apply_bulk(command, operation, index, position, results)
             elif stamp is not None:
                 results.append(self._execute_once(command, stamp, index, position))
+            elif command.idempotency is not None:
+                results.append(self._execute_idempotent(command, command.idempotency, index, position))
             elif isinstance(operation, OptimisticCommit) and operation.replies:
                 results.append(self._commit_once(command, operation, index, position))
                 position += len(operation.replies) - 1
@@ -133,11 +137,12 @@ class EntryApplier:
             return record_keys_of(command.keys[:LOOKUPS_AT_ONCE], command.namespace)
         try:
             command.operation.check(CEILINGS, internal=True)
-            return self._keys.records.read_cached(partial(command.operation.lookups, self._keys))
+            found: list[bytes] = self._keys.records.read_cached(partial(command.operation.lookups, self._keys))
         except InvalidRequest:
             return []
         except NotCached:
             return None
+        return found if command.idempotency is None else found + self._keys.idempotency.lookups(command.idempotency)
 
     def _is_sample_cold(self, command: Command | PutRun) -> bool:
         """Returns whether `command` reads many records in one step, and a sample of them is not cached. It may be the
@@ -187,7 +192,24 @@ class EntryApplier:
         yield
         self.waits_for_pages = False
 
-    # --- Sessions ---
+    # --- Sessions and idempotency keys ---
+
+    def _execute_idempotent(self, command: Command, token: IdempotencyToken, index: Index, position: int) -> Result:
+        """Executes a command unless the shard knows its idempotency key.
+
+        Unlike a stamp, a key stays the same when its write moves on to another shard or namespace. So the refusals that
+        send it there are not stored.
+        """
+        keys = self._keys
+        is_owner = 0 <= command.slot < SLOT_COUNT and bool(keys.owned[command.slot])
+        result = keys.idempotency.admit(token, keys.clock_ms) if is_owner else None
+        keys.work_bytes += keys.idempotency.take_read_bytes()
+        if result is None:
+            result = self._executor.execute(command, index, position, self.namespaces_epoch)
+            has_moved = isinstance(result, Failure) and result.reason == NamespaceChanged.reason
+            if is_owner and not has_moved and self._is_final(result):
+                keys.idempotency.store_result(token, result, keys.clock_ms)
+        return result
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command unless its session has seen `stamp` before."""

@@ -5,6 +5,7 @@ namespaces, and its commands in order. A command is:
 
     tag u8 | flags u8 | slot i16 | key bytes u32 | value bytes u32
     [session u64, sequence u64, first unacked u64, user u32]   with the flag STAMPED
+    [idempotency token]                                        with the flag IDEMPOTENT
     key | value
 
 Only a put without any option is stored as its key and value, because it is most of what a cache writes. Every other
@@ -28,6 +29,7 @@ from typing import Final
 from raftcache.dataclass_format import DataclassFormat
 from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Slot
+from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in
@@ -55,7 +57,7 @@ __all__ = [
     "encode_result",
 ]
 
-BATCH_VERSION = 5
+BATCH_VERSION = 6
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
 """The most commands that one log entry may hold."""
@@ -74,6 +76,7 @@ _NO_STAMP: Final = (-1, 0, 0, 0)
 
 _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
+_IDEMPOTENT: Final = 0x20
 _NUMBERED: Final = 0x01
 """The flag of a `PutMany` whose puts are separate commands, numbered consecutively from its session stamp."""
 
@@ -161,7 +164,10 @@ def encode_batch(
             if type(operation) is Put and _is_simple(operation) and not (operation.ttl_ms or operation.namespace):
                 key = operation.key
                 value = operation.value
-                if stamp is None:
+                if command.idempotency is not None:
+                    parts.append(_head(_PUT, _IDEMPOTENT, command.slot, len(key), len(value)))
+                    parts.append(command.idempotency)
+                elif stamp is None:
                     parts.append(_head(_PUT, 0, command.slot, len(key), len(value)))
                 else:
                     parts.append(_head(_PUT, _STAMPED, command.slot, len(key), len(value)))
@@ -190,10 +196,12 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int) -> None:
     """Appends `command` to `parts` in the general encoding, which serves all commands but plain puts."""
     body, stamp = encode_operation(command.operation), command.stamp
     tag = TAG_BY_OPERATION[type(command.operation)]
-    parts.append(_head(tag, flags if stamp is None else flags | _STAMPED, command.slot, 0, len(body)))
-    if stamp is not None:
-        parts.append(_stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user))
-    parts.append(body)
+    identity = b""
+    if command.idempotency is not None:
+        flags, identity = flags | _IDEMPOTENT, command.idempotency
+    elif stamp is not None:
+        flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
+    parts += (_head(tag, flags, command.slot, 0, len(body)), identity, body)
 
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
@@ -231,12 +239,15 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
         last = _NO_STAMP
         for _ in range(count):
             tag, flags, slot, key_bytes, value_bytes = _head_from(data, at)
+            at += 12
+            token: IdempotencyToken | None = None
+            if flags & (_IDEMPOTENT | _STAMPED) == _IDEMPOTENT:
+                token, flags, at = IdempotencyToken(data[at : at + TOKEN_BYTES]), flags ^ _IDEMPOTENT, at + TOKEN_BYTES
             if tag == _PUT and not flags & ~_STAMPED:
-                at += 12
                 value_at = at + key_bytes
                 if not flags:
                     end = value_at + value_bytes
-                    commands.append(Command(Put(data[at:value_at], data[value_at:end]), slot))
+                    commands.append(Command(Put(data[at:value_at], data[value_at:end]), slot, None, token))
                     last = _NO_STAMP
                     at = end
                     continue
@@ -260,7 +271,6 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                     commands[-1] = run
                 last = stamp
             else:
-                at += 12
                 own_stamp: SessionStamp | None = None
                 if flags & _STAMPED:
                     own_stamp = SessionStamp(*_stamp_from(data, at))
@@ -270,7 +280,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
                     )
-                commands.append(_as_flagged(Command(operation, slot, own_stamp), flags))
+                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags))
                 at += value_bytes
                 last = _NO_STAMP
     except (struct_error, IndexError) as error:

@@ -8,7 +8,14 @@ from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import TABLE_DATA, slot_of_record, table_end, verify_record
+from raftcache.statemachine.model.layout import (
+    TABLE_DATA,
+    TABLE_IDEMPOTENCY,
+    slot_of_record,
+    table_end,
+    unseal,
+    verify_record,
+)
 from raftcache.statemachine.operations.internal.split import OpenShard
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -47,7 +54,7 @@ class SplitCopyBatch:
         for record_key in changed:
             self._tracker.on_copied(record_key)
             record = self._table.records.get(record_key)
-            if record is None:
+            if record is None and record_key.startswith(TABLE_DATA):
                 self._table.fingerprints.check_absent(record_key)
             self._add(record_key, record or b"")
         return before - self._tracker.changed_bytes
@@ -58,7 +65,7 @@ class SplitCopyBatch:
 
         Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
-        end, bytes_max = table_end(TABLE_DATA), min(bytes_max, self._bytes_max)
+        end, bytes_max = table_end(self._tracker.cursor), min(bytes_max, self._bytes_max)
         require_cached(
             self._table.request_scan(self._tracker.cursor, end, 2 + bytes_max // RECORD_COST_BYTES, 2 * bytes_max)
         )
@@ -72,16 +79,25 @@ class SplitCopyBatch:
             keys.append(record_key)
             size += len(record_key) + len(record)
         self._table.fingerprints.check_range(self._tracker.cursor, end, keys)
+        if end == table_end(TABLE_DATA):
+            end = TABLE_IDEMPOTENCY if self._table.idempotency.index.segments else table_end(TABLE_IDEMPOTENCY)
         self._tracker.cursor = end
         return len(keys), size
 
     def _add(self, record_key: bytes, record: bytes) -> None:
-        """Adds a record to the part for the child that owns its slot. A non-empty record is verified first."""
-        if record:
-            verify_record(record_key, record)
-        part = self.parts[0] if slot_of_record(record_key) < self._at else self.parts[1]
-        part.record_keys.append(record_key)
-        part.records.append(record)
+        """Adds a record to the part for the child that owns its slot, and a segment of idempotency keys to both. A
+        non-empty record is verified first.
+        """
+        parts = list(self.parts)
+        if record_key.startswith(TABLE_DATA):
+            parts = [parts[slot_of_record(record_key) >= self._at]]
+            if record:
+                verify_record(record_key, record)
+        elif record:
+            unseal(record_key, record)
+        for part in parts:
+            part.record_keys.append(record_key)
+            part.records.append(record)
 
 
 def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]:

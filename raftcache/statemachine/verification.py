@@ -12,10 +12,12 @@ from dataclasses import dataclass, field
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Slot
+from raftcache.statemachine.idempotency.records import segment_hash, without_bodies
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     TABLE_DATA,
     TABLE_HASHES,
+    TABLE_IDEMPOTENCY,
     TABLE_META,
     TABLE_SESSIONS,
     namespace_of,
@@ -35,6 +37,8 @@ PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""
 PROBLEMS_SHOWN = 3
 """How many problems a verification error lists. The first few show the kind of damage."""
+STEP_SEGMENTS = 16
+"""The number of segments of idempotency keys that one step indexes. That takes about a millisecond."""
 
 IndexRecords = Callable[[list[tuple[bytes, bytes]]], None]
 """A callback that receives the verified records of all keys in steps, as `StateIndexes.add` takes them."""
@@ -50,6 +54,7 @@ class VerificationReport:
     record_count: int = 0
     state_hash: int = 0
     session_count: int = 0
+    idempotency_hash: int = 0
     slots: list[Slot] = field(default_factory=list)
     """The slots whose actual count or hash differs from the stored one, ascending."""
 
@@ -62,6 +67,25 @@ class VerificationReport:
         """Adds a problem to the report, unless it already has `PROBLEMS_MAX`."""
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
+
+
+class _IndexSteps:
+    """Passes records to `index` in steps of `size`."""
+
+    def __init__(self, index: IndexRecords | None, size: int) -> None:
+        self._index = index
+        self._size = size
+        self._step: list[tuple[bytes, bytes]] = []
+
+    def add(self, key: bytes, record: bytes) -> None:
+        self._step.append((key, record))
+        if len(self._step) == self._size:
+            self.flush()
+
+    def flush(self) -> None:
+        step, self._step = self._step, []
+        if step and self._index is not None:
+            self._index(step)
 
 
 def require_intact(records: Records, index: IndexRecords | None = None) -> None:
@@ -79,7 +103,7 @@ def verify(records: Records, index: IndexRecords | None = None) -> VerificationR
     usage: dict[int, NamespaceUsage] = {}
     prefix, used = b"", NamespaceUsage()
     revision_max = 0
-    step: list[tuple[bytes, bytes]] = []
+    keys, segments = _IndexSteps(index, STEP_RECORDS), _IndexSteps(index, STEP_SEGMENTS)
     for key, record in records.scan(b"", None):
         try:
             if key.startswith(TABLE_DATA):
@@ -89,18 +113,19 @@ def verify(records: Records, index: IndexRecords | None = None) -> VerificationR
                     prefix, used = key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(key), NamespaceUsage())
                 used.add(key, record)
                 if index is not None:
-                    step.append((key, without_value(record)))
-                    if len(step) == STEP_RECORDS:
-                        index(step)
-                        step = []
+                    keys.add(key, without_value(record))
+            elif key.startswith(TABLE_IDEMPOTENCY):
+                unseal(key, record)
+                found.idempotency_hash ^= segment_hash(record)
+                segments.add(key, without_bodies(record))
             elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
                 unseal(key, record)
             else:
                 found.add(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
         except (Corruption, UnsupportedVersion) as error:
             found.add(error.message)
-    if index is not None and step:
-        index(step)
+    keys.flush()
+    segments.flush()
     found.record_count = actual.record_count()
     found.state_hash = actual.total()
     try:
@@ -148,4 +173,6 @@ def _compare(
         found.add(
             f"the shard has {len(sessions)} sessions, and {state.session_count} were stored, or their hash differs"
         )
+    if state.idempotency_hash != found.idempotency_hash:
+        found.add("a segment of idempotency keys is missing, surplus or outdated")
     state.check_metadata(records)

@@ -302,6 +302,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.READS_REDIRECTED, lambda node: node.reads_redirected),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
+    (names.IDEMPOTENCY_BYTES, lambda node: node.idempotency_bytes),
     (names.CACHE_CLIENTS, lambda node: node.cache_clients),
     (names.CACHE_COPIES, lambda node: node.cache_copies),
     (names.CACHE_SLOTS, lambda node: node.cache_slots),

@@ -342,6 +342,10 @@ RAFT_FOLLOWER_LAG = _gauge(
 )
 STATE_RECORDS = _gauge("raftcache_state_records", "Keys in this replica's state.", "shard")
 STATE_BYTES = _gauge("raftcache_state_bytes", "Bytes of this replica's live state.", "shard")
+IDEMPOTENCY_BYTES = _gauge(
+    "raftcache_idempotency_bytes",
+    "Bytes of idempotency keys in this node's fullest shard. One user may take half of limits.idempotency_bytes_max.",
+)
 
 # Namespaces.
 NAMESPACE_BYTES = _gauge(

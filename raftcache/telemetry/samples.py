@@ -107,6 +107,7 @@ class NodeSample:
     reads_redirected: int = 0
     forwarded: int = 0
     overloaded: int = 0
+    idempotency_bytes: int = 0
     cache_clients: int = 0
     cache_copies: int = 0
     cache_slots: int = 0

@@ -335,13 +335,13 @@ def test_copy_deletes_records_and_compares_the_checksum() -> None:
     child.ask(copy)
     state_hash = child.machine.state_hash
     checksums = [
-        split_copy_checksum(1, state_hash),
-        split_copy_checksum(2, state_hash),
-        split_copy_checksum(1, state_hash ^ 1),
+        split_copy_checksum(1, state_hash, 0),
+        split_copy_checksum(2, state_hash, 0),
+        split_copy_checksum(1, state_hash ^ 1, 0),
     ]
     assert [True, False, False] == [child.ask(replace(copy, checksum=each)).succeeded for each in checksums]
     assert child.ask(
-        ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], split_copy_checksum(0, 0))
+        ImportRecords(TERM, 2, copy.revision, copy.record_keys, [b""], split_copy_checksum(0, 0, 0))
     ).succeeded
     child.assert_verified()
 

@@ -64,6 +64,9 @@ cluster refuses the call.
 AUTHORIZATION_FIELD: Final = b"authorization"
 """The request metadata key for the caller's credentials: `Bearer TOKEN`, or `Basic` with `user:password` in base64."""
 
+PREVIOUS_ATTEMPTS_FIELD: Final = b"grpc-previous-rpc-attempts"
+"""The header with which a gRPC library marks a retry (gRFC A6)."""
+
 TRACEPARENT_FIELD: Final = b"traceparent"
 """The request metadata key for the W3C trace context of the caller's span."""
 CACHE_LIST_KEYS_MAX: Final = 512
@@ -102,6 +105,8 @@ class ErrorStatus:
     """The error text for people. It may hold any characters, and is percent-encoded when it is sent."""
     details: bytes = b""
     """A serialised google.rpc.Status with the error's details, or empty if there are none."""
+    trailers: Fields = ()
+    """Further trailers to send, which have text values."""
 
 
 class WireError(Exception):
@@ -136,6 +141,7 @@ class RequestHead:
     """The status with which the call must be refused because of its headers, or None if they are acceptable."""
     cluster: str = ""
     """The id of the cluster that the call is meant for, or empty if the caller names none."""
+    is_retry: bool = False
 
 
 def parse_request_head(headers: HeaderList) -> RequestHead:
@@ -144,7 +150,7 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
     """
     path = content_type = timeout = b""
     method = cluster = b""
-    encoding = b"identity"
+    encoding, is_retry = b"identity", False
     for name, value in headers.fields:
         if name == b":path":
             path = value
@@ -158,11 +164,14 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
             encoding = value
         elif name == CLUSTER_FIELD:
             cluster = value
+        elif name == PREVIOUS_ATTEMPTS_FIELD:
+            is_retry = value != b"0"
     head = RequestHead(
         path.decode("ascii", "replace"),
         encoding == b"gzip",
         headers.fields,
         cluster=cluster.decode("ascii", "replace"),
+        is_retry=is_retry,
     )
     if headers.too_large:
         head.error = ErrorStatus(RESOURCE_EXHAUSTED, "the request's metadata is too large")
@@ -230,7 +239,7 @@ def trailers_of(error_status: ErrorStatus) -> Fields:
     trailers = [(b"grpc-status", b"%d" % error_status.code), (b"grpc-message", percent_encode(error_status.message))]
     if error_status.details:
         trailers.append((DETAILS_TRAILER, b64encode(error_status.details).rstrip(b"=")))
-    return tuple(trailers)
+    return tuple(trailers) + error_status.trailers
 
 
 def percent_encode(message: str) -> bytes:

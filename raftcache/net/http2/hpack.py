@@ -12,7 +12,8 @@ which the layers above cache their own results. It finds that object in two ways
 - A block that does not change the dynamic table means the same until the table changes, so it is not decoded again.
 - Any other block is decoded, and its headers are looked up among the recent lists. This is the way of every call from
   grpc-go that has a deadline: it adds each `grpc-timeout` to the table, which shifts the indexes of all other headers
-  and evicts them every 70 calls. A server's decoder reports the timeout separately, so that the lists are equal.
+  and evicts them every 70 calls. A server's decoder reports the timeout and the `idempotency-key` separately, so that
+  the lists are equal.
 
 Most clients keep `authorization` out of the table, and so repeat it in every block. The decoder recognises the bytes of
 the last one, and does not decode them again.
@@ -53,16 +54,24 @@ _CACHED_LIST_BYTES_MAX: Final = 2_048
 """The size of the largest header list that is cached. A gRPC request has about 500 bytes without a token."""
 
 TIMEOUT_PLACEHOLDER: Final = b"0n"
-"""The value that a decoder with `separates_timeouts` puts in place of every well-formed `grpc-timeout`, so that
+"""The value that a decoder with `for_requests` puts in place of every well-formed `grpc-timeout`, so that
 requests with different timeouts share one header list.
 """
+IDEMPOTENCY_KEY_FIELD: Final = b"idempotency-key"
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
 could reveal them (RFC 7541 §7.1.3).
 """
 _NOT_INDEXED: Final = frozenset(
-    {TIMEOUT_FIELD, b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
+    {
+        TIMEOUT_FIELD,
+        b"grpc-message",
+        b"grpc-status-details-bin",
+        b"content-length",
+        b"traceparent",
+        IDEMPOTENCY_KEY_FIELD,
+    }
 )
 """The headers whose values differ from call to call. They are kept out of the dynamic table, where they would evict
 those that repeat.
@@ -91,7 +100,7 @@ class HeaderList:
 class TableEntry:
     """One header, with the `size` that counts towards the limits of the HPACK table and of a header list."""
 
-    __slots__ = ("name", "size", "timeout_ns", "value")
+    __slots__ = ("is_idempotency_key", "name", "size", "timeout_ns", "value")
 
     def __init__(self, name: bytes, value: bytes) -> None:
         self.name = name
@@ -99,6 +108,7 @@ class TableEntry:
         self.size = len(name) + len(value) + ENTRY_OVERHEAD_BYTES
         self.timeout_ns = NO_TIMEOUT
         """The real timeout if this is a `grpc-timeout` whose `value` is a placeholder, or else `NO_TIMEOUT`."""
+        self.is_idempotency_key = False
 
 
 _STATIC_ENTRIES: Final = [TableEntry(name, value) for name, value in STATIC_TABLE]
@@ -154,16 +164,18 @@ class HpackDecoder:
     """Decodes the HPACK header blocks that one connection receives."""
 
     def __init__(
-        self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT, *, separates_timeouts: bool = False
+        self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT, *, for_requests: bool = False
     ) -> None:
         """Creates a decoder with an empty dynamic table, for header lists of up to `fields_bytes_max` bytes.
 
-        With `separates_timeouts`, a well-formed `grpc-timeout` has the value `TIMEOUT_PLACEHOLDER` in the decoded list,
-        and its real value is in `timeout_ns`.
+        With `for_requests`, a well-formed `grpc-timeout` has the value `TIMEOUT_PLACEHOLDER` in the decoded list,
+        and its real value is in `timeout_ns`. An `idempotency-key` is left out, and is in `idempotency_key`.
         """
-        self._separates_timeouts = separates_timeouts
+        self._for_requests = for_requests
         self.timeout_ns = NO_TIMEOUT
         """The real value of the `grpc-timeout` that a placeholder replaced in the last block, or `NO_TIMEOUT`."""
+        self.idempotency_key: bytes | None = None
+        """The `idempotency-key` of the last block, or None. The values of a repeated one are joined by commas."""
         self._fields_bytes_max = fields_bytes_max
         self._table_bytes_max = table_bytes_max
         """The largest dynamic table that the peer may ask for, according to this end's settings."""
@@ -182,7 +194,7 @@ class HpackDecoder:
 
     def decode(self, block: bytes) -> HeaderList:
         """Returns the header list that a complete header block encodes. Raises: `HpackError` if it is malformed."""
-        cached = self._cache.get(block)
+        cached, self.idempotency_key = self._cache.get(block), None
         if cached is None:
             return self._decode(block)
         headers, self.timeout_ns = cached
@@ -226,11 +238,12 @@ class HpackDecoder:
                     name = self._entry(index).name
                 else:
                     name, position = _decode_string(block, position)
-                if self._separates_timeouts and name == TIMEOUT_FIELD:
+                if self._for_requests and name == TIMEOUT_FIELD:
                     entry, position = _decode_timeout(block, position)
                 else:
                     value, position = _decode_string(block, position)
                     entry = TableEntry(name, value)
+                    entry.is_idempotency_key = self._for_requests and name == IDEMPOTENCY_KEY_FIELD
                 if first & 0x40:
                     table.add(entry)
                     changed = True
@@ -239,7 +252,10 @@ class HpackDecoder:
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
             free_bytes -= entry.size
-            if free_bytes >= 0:
+            if free_bytes >= 0 and entry.is_idempotency_key:
+                earlier = self.idempotency_key
+                self.idempotency_key = entry.value if earlier is None else earlier + b"," + entry.value
+            elif free_bytes >= 0:
                 entries.append(entry)
                 if entry.timeout_ns != NO_TIMEOUT:
                     self.timeout_ns = entry.timeout_ns
@@ -248,7 +264,7 @@ class HpackDecoder:
             # Indexes mean something else from now on.
             self._cache.clear()
             self.table_version += 1
-        elif end <= _CACHED_BLOCK_BYTES_MAX:
+        elif end <= _CACHED_BLOCK_BYTES_MAX and self.idempotency_key is None:
             if len(self._cache) >= _CACHED_BLOCKS_MAX:
                 self._cache.clear()
             self._cache[block] = (headers, self.timeout_ns)

@@ -31,7 +31,7 @@ class Http2ServerConnection(Http2Connection):
             frames.INITIAL_WINDOW_SIZE: limits.stream_window,
             frames.MAX_HEADER_LIST_SIZE: limits.header_list_bytes_max,
         }
-        decoder = HpackDecoder(limits.header_list_bytes_max, separates_timeouts=True)
+        decoder = HpackDecoder(limits.header_list_bytes_max, for_requests=True)
         super().__init__(limits, now_ns, [frames.settings(settings)], decoder)
         self._accepted_max = WINDOW_MAX
         """The highest stream id that is accepted. The final GOAWAY lowers it, and later streams are ignored."""
@@ -80,6 +80,7 @@ class Http2ServerConnection(Http2Connection):
         stream = Http2Stream(stream_id, self.sender.initial_window, self._limits.stream_window, ended)
         stream.headers_received = True
         stream.timeout_ns = self._decoder.timeout_ns
+        stream.idempotency_key = self._decoder.idempotency_key
         expect_content_length(stream, headers, ended)
         self.streams[stream_id] = stream
         self._events.append(HeadersReceived(stream, headers, b"", ended))

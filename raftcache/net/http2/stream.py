@@ -16,6 +16,7 @@ class Http2Stream:
         "chunks_taken",
         "headers_received",
         "id",
+        "idempotency_key",
         "length_left",
         "local_ended",
         "queue",
@@ -42,6 +43,8 @@ class Http2Stream:
         """On a server, the request's `grpc-timeout`, or `NO_TIMEOUT`. It is kept here so that requests with different
         timeouts can share one header list, which has a placeholder instead.
         """
+        self.idempotency_key: bytes | None = None
+        """On a server, the request's `idempotency-key`, which is kept here for the same reason."""
         self.length_left: int | None = None
         """The bytes of DATA still to come according to the peer's `content-length`. It is None without that header, as
         is usual in gRPC.

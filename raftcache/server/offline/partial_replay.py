@@ -67,7 +67,6 @@ from raftcache.statemachine.operations import (
     Renew,
     Restore,
     Result,
-    SessionStamp,
     SplitOperation,
     Touch,
     TtlKind,
@@ -189,7 +188,11 @@ class _PartialReplay:
             self._execute([Command(operation, SHARD_WIDE)])
         elif not self._state.has_metadata:
             pairs = list(zip(operation.record_keys, operation.records, strict=True))
-            stored = [(key, record or self._machine.table.records.get(key)) for key, record in pairs]
+            stored = [
+                (key, record or self._machine.table.records.get(key))
+                for key, record in pairs
+                if key.startswith(TABLE_DATA)
+            ]
             self.lose([_whole_key(key, record) for key, record in stored if record and not is_leased(key, record)])
         else:
             # The checkpoint's leases are deleted, so those that are copied after it would be incomplete.
@@ -213,7 +216,9 @@ class _PartialReplay:
         written = _written_keys(operation, self._machine.table)
         if isinstance(operation, Evict) and not operation.keys:
             self._exhausted.add(operation.namespace)
-        if not (self._state.has_metadata and self._is_certain(operation, written) and self._is_trusted(stamp)):
+        if not (self._state.has_metadata and self._is_certain(operation, written) and self._is_trusted(command)):
+            if command.idempotency is not None:
+                self._state.has_idempotency_keys = False
             replies = operation.replies if isinstance(operation, OptimisticCommit) else []
             for each in [*filter(None, [stamp]), *(each for each, _ in replies)]:
                 # The session must still see the stamp, because it acknowledges earlier sequence numbers.
@@ -254,12 +259,12 @@ class _PartialReplay:
             self._machine.table.stored(name, namespace_of(key))
         )
 
-    def _is_trusted(self, stamp: SessionStamp | None) -> bool:
-        """Returns whether the session table can be trusted to tell if the command with this `stamp` is a retry. It
-        cannot if the session is lost, or if the replay has skipped a command with the same stamp.
+    def _is_trusted(self, command: Command) -> bool:
+        """Returns whether the state can tell if `command` is a retry. It cannot if its session or any idempotency key is
+        lost, or if the replay has skipped a command with the same stamp.
         """
-        if stamp is None:
-            return True
+        if (stamp := command.stamp) is None:
+            return command.idempotency is None or self._state.has_idempotency_keys
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
 
     def _execute(self, commands: list[Command]) -> list[Result]:

@@ -21,7 +21,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from itertools import combinations, islice
+from operator import xor
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.ids import Revision, ShardId, Slot
@@ -29,11 +31,13 @@ from raftcache.raft.messages import LogEntry
 from raftcache.server.offline.split_lineage import infer_ownership
 from raftcache.server.offline.stopped_node import StateFile
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
+from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     TABLE_HASHES,
+    TABLE_IDEMPOTENCY,
     TABLE_META,
     TABLE_SESSIONS,
     data_prefix,
@@ -107,6 +111,8 @@ class SalvagedState:
     """Whether nothing is missing, so that replaying the log has the same results as it had on the replicas."""
     has_metadata: bool = True
     """Whether the shard's clock, slots and namespaces are those of the checkpoint, and not substitutes."""
+    has_idempotency_keys: bool = True
+    """Whether the state has all idempotency keys that the replicas had, so that it recognizes the same retries."""
     leased_keys: set[bytes] = field(default_factory=set)
     """The stored keys that were left out because they had a lease. A restore never keeps leased keys."""
 
@@ -259,9 +265,13 @@ class _CheckpointSalvage:
         has_sessions = stored is not None and self._has_sessions(stored)
         # A shard's first state follows from the cluster's metadata.
         is_first = checkpoint.index == FIRST_INDEX and shard in metadata.shards
-        result = SalvagedState(loss, not slots and (has_sessions or is_first), stored is not None or is_first)
+        has_results = is_first or (stored is not None and stored.idempotency_hash == self._idempotency_hash())
+        is_exact = not slots and has_results and (has_sessions or is_first)
+        result = SalvagedState(loss, is_exact, stored is not None or is_first, has_idempotency_keys=has_results)
         if not has_sessions:
             self._delete_where(lambda *_: True, TABLE_SESSIONS)
+        if not has_results:
+            self._delete_where(lambda *_: True, TABLE_IDEMPOTENCY)
         if not result.exact:
             result.leased_keys = self._delete_leases()
         if stored is None:
@@ -290,6 +300,7 @@ class _CheckpointSalvage:
                 if has_sessions
                 else replace(stored, session_count=0, session_hash_bytes=counted.session_hash_bytes)
             )
+            kept.idempotency_hash = stored.idempotency_hash if has_results else 0
             replace(kept, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
         return result
 
@@ -311,6 +322,10 @@ class _CheckpointSalvage:
         """Returns whether the copy has exactly the client sessions that the checkpoint's `state` has counted."""
         hashes = [hash_of(value) for _, value in self._records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS))]
         return (len(hashes), sum(hashes) & HASH_MASK) == (state.session_count, state.session_hash)
+
+    def _idempotency_hash(self) -> int:
+        segments = self._records.scan(TABLE_IDEMPOTENCY, table_end(TABLE_IDEMPOTENCY))
+        return reduce(xor, (segment_hash(record) for _, record in segments), 0)
 
     def _delete_leases(self) -> set[bytes]:
         """Deletes all leases, locks and leased keys, because they may be inconsistent. Returns their stored keys."""
@@ -366,7 +381,7 @@ class _CheckpointSalvage:
 
 def is_leased(key: bytes, record: bytes) -> bool:
     """Returns whether the `record` under the stored `key` is part of a lease or lock, or is a key that has a lease."""
-    return namespace_of(key) in (LEASES, MEMBERS, LOCKS) or bool(lease_of(record))
+    return key.startswith(TABLE_DATA) and (namespace_of(key) in (LEASES, MEMBERS, LOCKS) or bool(lease_of(record)))
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:

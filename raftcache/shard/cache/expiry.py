@@ -102,7 +102,9 @@ class KeyExpirer:
         quiesced, self._due_soon = [replica for replica in self._due_soon if replica.is_quiesced], []
         for replica in dict.fromkeys(self._registry.to_visit() + quiesced):
             machine = replica.machine
-            if machine is not None and machine.expiring and machine.is_open and replica.is_clock_synced:
+            if machine is None or not (machine.expiring or _has_expired_results(machine, replica.clock.now_ms(now_ns))):
+                continue
+            if machine.is_open and replica.is_clock_synced:
                 added = machine.expiries.added
                 removal = self._removals[replica] = before.get(replica) or ExpiryProgress(added)
                 removal.budget_keys, removal.added = max(0, added - removal.added), added
@@ -130,6 +132,8 @@ class KeyExpirer:
             most = min(removal.budget_keys, max(KEYS_PER_ENTRY, min(removal.budget_keys // 8, 16 * KEYS_PER_ENTRY)))
             most = min(most, machine.namespaces.keys_within(expire.namespace, BYTES_PER_ENTRY))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
+        elif _has_expired_results(machine, now_ms):
+            removal.budget_keys = 0
         elif now_ms - machine.clock_ms < PROPOSE_TIME_EVERY_MS or (
             replica.is_quiesced and self._log_time_of_day_is_current(replica, machine)
         ):
@@ -197,3 +201,8 @@ class KeyExpirer:
             self._ready_queue.add(replica)
         self._ready_queue.schedule_turn()
         self.release_reads(replica)
+
+
+def _has_expired_results(machine: StateMachine, now_ms: int) -> bool:
+    """Returns whether idempotency keys have expired a while ago. Any log entry removes some, so the shard is idle."""
+    return machine.table.idempotency.index.expiry_ms + PROPOSE_TIME_EVERY_MS <= now_ms

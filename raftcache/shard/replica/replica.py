@@ -190,6 +190,8 @@ class Replica:
             # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the
             # writes now, so that their clients turn to the next leader.
             self.writes.fail_proposals(self.raft.last_index, "the disk of its leader hung")
+        elif self.raft.leader == NO_REPLICA:
+            self.writes.fail_idempotent_proposals()
         self.raft.tick(now_ns)
         self.staleness.tick(now_ns)
         self.reads.tick(now_ns)

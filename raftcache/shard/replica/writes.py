@@ -14,7 +14,15 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable, error_from_reason
+from raftcache.errors import (
+    DeadlineExpired,
+    InvalidRequest,
+    NotLeader,
+    Overloaded,
+    RaftCacheError,
+    Unavailable,
+    error_from_reason,
+)
 from raftcache.ids import NO_USER, Index, ShardId, Term, UserId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
@@ -205,7 +213,7 @@ class PendingWrites:
     def propose(self, machine: StateMachine, now_ns: int) -> None:
         """Proposes queued writes, as many in each log entry as fit, until the queue is empty or must wait."""
         while self.can_propose():
-            batch, commands, namespaces_epoch = self._next_batch(machine)
+            batch, commands, namespaces_epoch = self._next_batch(machine, now_ns)
             if not batch:
                 return
             try:
@@ -235,7 +243,7 @@ class PendingWrites:
             if self._traces is not None:
                 self._traces.on_proposed(index, term, batch)
 
-    def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun], int]:
+    def _next_batch(self, machine: StateMachine, now_ns: int) -> tuple[list[Request], list[Command | PutRun], int]:
         """Takes the writes for one log entry from the queue. Returns their requests, the commands to encode, and the
         `Request.namespaces_epoch` that they share. Neighbouring plain puts are merged into one `PutMany`.
         """
@@ -255,13 +263,17 @@ class PendingWrites:
             if request.namespaces_epoch != epoch and max(request.namespaces_epoch, epoch) != ANY_EPOCH:
                 self._queue.appendleft(request)
                 break
+            if request.idempotency is not None and request.deadline_ns <= now_ns:
+                # A node may have been paused for so long that another attempt was applied, and its key has expired.
+                self._pending.reply(request, DeadlineExpired("the deadline passed before the write was proposed"))
             if request.replied or (key_gate is not None and key_gate.try_defer(request)):
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
-            if type(operation) is not Put or request.stamp is not None or not operation.is_plain():
+            is_deduplicated = request.stamp is not None or request.idempotency is not None
+            if type(operation) is not Put or is_deduplicated or not operation.is_plain():
                 lone = puts = None
                 if request.latch is not None:
                     self._latches.on_proposed(request.slot, request.latch)
@@ -272,7 +284,7 @@ class PendingWrites:
                 if request.stamp is not None and type(operation) is PutMany:
                     commands.append(put_run_of(operation, request.stamp))
                 else:
-                    commands.append(Command(operation, request.slot, request.stamp))
+                    commands.append(Command(operation, request.slot, request.stamp, request.idempotency))
             elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
                 puts.keys.append(operation.key)
                 puts.values.append(operation.value)
@@ -387,6 +399,15 @@ class PendingWrites:
         for position in [position for position in self._proposed if position[0] <= through]:
             for request in self._proposed.pop(position):
                 self._pending.fail(request, Unavailable(why), self._shard)
+
+    def fail_idempotent_proposals(self) -> None:
+        """Fails the proposed writes that have an idempotency key, so that their clients repeat them at another node. A
+        gRPC stub has no timeout for a single attempt, and would wait here until its deadline.
+        """
+        for batch in self._proposed.values():
+            for request in batch:
+                if request.idempotency is not None and not request.replied:
+                    self._pending.fail(request, Unavailable("its leader has lost the majority"), self._shard)
 
     def drop_replied(self) -> None:
         """Forgets queued writes that have already been replied to. It also forgets proposals of older terms that nobody

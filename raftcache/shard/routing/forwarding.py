@@ -67,6 +67,7 @@ def encode_requests(
                 request.repeated,
                 request.namespaces_epoch,
                 spans[request].traceparent() if spans and request in spans else "",
+                request.idempotency,
             )
         )
     return FORWARDED_REQUESTS.encode((FORMAT, shard, forwarded))
@@ -104,6 +105,7 @@ def decode_requests(
                 response_budget=budget,
                 namespaces_epoch=each.namespaces_epoch,
                 traceparent=each.traceparent,
+                idempotency=each.idempotency,
             )
         )
     return shard, requests

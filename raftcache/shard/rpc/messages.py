@@ -13,6 +13,7 @@ from raftcache.formats import U8, U32, U64, Format, Packed, Unsigned, Unsigned32
 from raftcache.ids import Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term, UserId
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
+from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation
@@ -37,6 +38,7 @@ class ForwardedRequest(Packed, gc=False):
     repeated: bool
     namespaces_epoch: U64
     traceparent: Annotated[str, Meta(max_length=55)]
+    idempotency: Annotated[IdempotencyToken, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)] | None
 
 
 class ForwardedReply(Packed, gc=False):

@@ -331,13 +331,17 @@ class SplitCopy:
         """Sends each child its part of `batch`. With `compare`, it adds a checksum of the parent's records in the
         child's slots, which the child must match.
         """
-        machine = self._machine
+        machine, table = self._machine, self._machine.table
         ((lo, hi),) = machine.ranges
         halves = (lo, self.split.at), (self.split.at, hi)
         for child, part, slots in zip(self.split.children, batch.parts, halves, strict=True):
             if part.records or compare:
                 self._numbers[child] += 1
-                checksum = split_copy_checksum(*machine.table.hashes.of_range(*slots)) if compare else None
+                checksum = (
+                    split_copy_checksum(*table.hashes.of_range(*slots), table.idempotency.index.hash)
+                    if compare
+                    else None
+                )
                 self._unconfirmed[child] = ImportRecords(
                     self._term, self._numbers[child], machine.revision, part.record_keys, part.records, checksum
                 )

@@ -1,6 +1,6 @@
 """Tracks which records of a shard a split has yet to copy, while clients go on writing.
 
-    D ......... cursor ......... end of the keys
+    D ......... cursor ......... end of the keys, and then of the idempotency keys
       copied, except       not copied yet, so
       those in `changed`   overwrites need no note
 
@@ -12,11 +12,11 @@ The tracker exists only at the leader that makes the copy, and never affects the
 
 from typing import Final
 
-from raftcache.statemachine.model.layout import TABLE_DATA, table_end
+from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, table_end
 
 RECORD_COST_BYTES: Final = 1 << 10
 """The fixed overhead of copying one record. It takes as long as copying this many bytes."""
-_END: Final = table_end(TABLE_DATA)
+_END: Final = table_end(TABLE_IDEMPOTENCY)
 
 
 class SplitCopyTracker:

@@ -7,6 +7,7 @@ which is LMDB's limit, so a long key is folded (`long_keys.py`). The tables, in 
     H   hashes      H page               -> counts and hashes of a page of slots (`tables/state_hash.py`)
     M   meta        M name               -> the state machine's own state (`tables/meta.py`)
     S   sessions    S session id         -> a session and its cached replies (`tables/sessions.py`)
+    W   idempotency W expiry             -> the results of writes with idempotency keys (`idempotency/`)
 
 Rules of this file:
 - Every record is *sealed*: it ends in an XXH3-64 hash of its key and body. Every reader checks it, and so finds a
@@ -37,6 +38,7 @@ TABLE_DATA = b"D"
 TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
+TABLE_IDEMPOTENCY = b"W"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1

@@ -1,4 +1,4 @@
-"""The format of results, for responses between nodes and for the replies that sessions cache.
+"""The format of results, for responses between nodes and for the replies that shards cache for retries.
 
 An *outcome* is either a result or an error. An error carries its reason and metadata. A reason that this release does
 not know is decoded as `OutcomeUnknown`, unless the sender marked it as definite.
@@ -13,7 +13,7 @@ from typing import Final, get_args
 from raftcache.dataclass_format import DataclassFormat
 from raftcache.errors import RaftCacheError, error_from_reason
 from raftcache.formats import MalformedBytes
-from raftcache.statemachine.model.results import Result, SentError, WriteResult, is_plain, truncate_text
+from raftcache.statemachine.model.results import Failure, Result, SentError, WriteResult, is_plain, truncate_text
 
 _OUTCOME: Final[DataclassFormat[Result | SentError]] = DataclassFormat(
     "a result", dict(enumerate([SentError, *get_args(Result)]))
@@ -23,6 +23,8 @@ _PLAIN: Final = Struct(">xQ")
 time of the general encoding.
 """
 _PLAIN_BYTES: Final = _PLAIN.size
+
+RETRIED_FAILURE: Final = "the first attempt of this command was refused for this reason; nothing was changed"
 
 
 def encode_result(result: Result) -> bytes:
@@ -36,6 +38,19 @@ def decode_result(data: bytes) -> Result:
     if isinstance(outcome, RaftCacheError):
         raise MalformedBytes(f"an error ({outcome.reason}) stands where a result is expected")
     return outcome
+
+
+def encode_cached_result(result: Result) -> bytes:
+    """Serializes a result for its retries. Of a failure it keeps only the reason, because messages may change between
+    releases, and the stored state may not.
+    """
+    return encode_outcome(Failure(result.reason, "") if isinstance(result, Failure) else result)
+
+
+def decode_cached_result(data: bytes) -> Result:
+    """Returns the result for a retry, from what `encode_cached_result` wrote. Raises: `MalformedBytes`."""
+    result = decode_result(data)
+    return Failure(result.reason, RETRIED_FAILURE) if isinstance(result, Failure) else result
 
 
 def encode_outcome(outcome: Result | RaftCacheError) -> bytes:

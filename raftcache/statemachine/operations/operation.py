@@ -16,6 +16,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.feature_level import BASE
 from raftcache.formats import U32
 from raftcache.ids import Slot
+from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import check_key, check_lookup_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key
@@ -189,9 +190,12 @@ class KeyOperation(Operation):
 
 @dataclass(slots=True)
 class Command:
-    """One write operation in the Raft log, with its slot and, if it belongs to a session, its `stamp`."""
+    """One write operation in the Raft log, with its slot. A session `stamp` or an `idempotency` token, but never both,
+    makes it apply once.
+    """
 
     operation: Operation
     slot: Slot
     """The slot of the operation's keys, or `SHARD_WIDE` if the command concerns the whole shard."""
     stamp: SessionStamp | None = None
+    idempotency: IdempotencyToken | None = None

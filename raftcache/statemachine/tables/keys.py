@@ -22,6 +22,8 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
+from raftcache.statemachine.idempotency.index import IdempotencyIndex
+from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS_MAX, Fingerprints
@@ -51,6 +53,7 @@ from raftcache.statemachine.model.layout import (
     RECORD_BYTES_MIN,
     RECORD_HEAD,
     RECORD_VERSION,
+    TABLE_DATA,
     damaged_record_error,
     data_prefix,
     decode_record,
@@ -145,6 +148,7 @@ class KeyTable:
         """The keys and bytes that each namespace holds, by namespace number."""
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
+        self.idempotency = IdempotencyTable(records, indexes.idempotency, self._on_segment_written)
         self.expiries = indexes.expiries
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
@@ -227,6 +231,12 @@ class KeyTable:
         """
         self.fingerprints, self.records.checksums = Fingerprints(self.records, [], []), RecordChecksums()
         self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(), {}, {}
+        self.idempotency.index = IdempotencyIndex()
+
+    def _on_segment_written(self, record_key: bytes, size: int, is_new: bool) -> None:
+        self.work_bytes += size
+        if self.split_copy_tracker is not None:
+            self.split_copy_tracker.on_changed(record_key, size, is_new)
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
@@ -265,6 +275,8 @@ class KeyTable:
         records = self.records
         if not records.request(record_key):
             return False
+        if not record_key.startswith(TABLE_DATA):
+            return True
         record = records.get(record_key)
         if record is None:
             return self.fingerprints.request_block(record_key)

@@ -106,6 +106,8 @@ class AppliedState(MetaRecord):
     session_count: U64
     session_hash_bytes: _HashBytes = bytes(HASH_BYTES)
     """The sum modulo 2^128 of the hashes of all session records. A flush sets it after it has stored them."""
+    idempotency_hash: U64 = 0
+    """The hash over all segments of idempotency keys."""
     metadata_hash: bytes
     """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
 

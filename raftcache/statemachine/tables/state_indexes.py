@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
@@ -15,10 +16,13 @@ from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     RECORD_BYTES_MIN,
     TABLE_DATA,
+    TABLE_IDEMPOTENCY,
     expiry_of,
     lease_of,
     mod_revision_of,
     namespace_of,
+    table_end,
+    unseal,
     without_value,
 )
 from raftcache.statemachine.model.records import Records
@@ -48,6 +52,7 @@ class StateIndexes:
         self.block_starts: list[bytes] = []
         self.fingerprints: list[str] = []
         self.expiries = ExpiryIndex()
+        self.idempotency = IdempotencyIndex()
         self.eviction_policies: dict[int, EvictionPolicy] = {}
         self._is_wanted = is_wanted
         self._has_memory = has_memory
@@ -61,6 +66,9 @@ class StateIndexes:
         found = records.scan(TABLE_DATA, KEYS_END)
         while step := [(key, without_value(record)) for key, record in islice(found, STEP_RECORDS)]:
             indexes.add(step)
+        for key, segment in records.scan(TABLE_IDEMPOTENCY, table_end(TABLE_IDEMPOTENCY)):
+            unseal(key, segment)
+            indexes.add([(key, segment)])
         return indexes
 
     @property
@@ -83,9 +91,13 @@ class StateIndexes:
         self.preloaded_percent = percent
 
     def add(self, records: list[tuple[bytes, bytes]]) -> None:
-        """Indexes the next `(record key, record)` of the data table, in key order. The records need no values."""
+        """Indexes the next `(record key, record)` of one table, in key order. The records need no values or bodies."""
         if self.abandoned or not self._is_wanted():
             self.abandon()
+            return
+        if records[0][0].startswith(TABLE_IDEMPOTENCY):
+            for record_key, record in records:
+                self.idempotency.update(record_key, record)
             return
         if self.eviction_policies and not self._has_memory():
             self.eviction_policies = {}
@@ -102,7 +114,7 @@ class StateIndexes:
     def abandon(self) -> None:
         """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
         self.abandoned = True
-        self.checksums, self.expiries = RecordChecksums(), ExpiryIndex()
+        self.checksums, self.expiries, self.idempotency = RecordChecksums(), ExpiryIndex(), IdempotencyIndex()
         self.block_starts, self.fingerprints, self.eviction_policies = [], [], {}
 
     def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:

@@ -112,7 +112,7 @@ class MemoryNode:
         if not operation.writes():
             result = machine.read(operation, request.slot)
         else:
-            command: Command | PutRun = Command(operation, request.slot, request.stamp)
+            command: Command | PutRun = Command(operation, request.slot, request.stamp, request.idempotency)
             if request.stamp is not None and isinstance(operation, PutMany):
                 command = put_run_of(operation, request.stamp)
             data = encode_batch([command], proposed_ms=0)

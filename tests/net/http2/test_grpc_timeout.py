@@ -83,7 +83,7 @@ def test_a_coded_timeout_is_parsed_as_its_decoded_text() -> None:
 @pytest.mark.parametrize("coded", [False, True])
 def test_separated_timeouts_fill_the_table_by_their_real_size(coded: bool) -> None:
     """The decoder's table has as many entries as the encoder's, whatever the lengths of the timeouts."""
-    decoder, encoder = HpackDecoder(1 << 20, separates_timeouts=True), oracle.Encoder()
+    decoder, encoder = HpackDecoder(1 << 20, for_requests=True), oracle.Encoder()
     for number in range(200):
         decoder.decode(encoder.encode([(TIMEOUT, b"%du" % (number << number % 19))], huffman=coded))
         assert len(encoder.header_table.dynamic_entries) == len(decoder._table.entries)
@@ -93,7 +93,7 @@ def test_separated_timeouts_fill_the_table_by_their_real_size(coded: bool) -> No
 def test_a_block_that_ends_inside_of_a_timeout_is_refused(rest: bytes) -> None:
     """A header block that ends before or within the value of `grpc-timeout` is malformed."""
     with pytest.raises(HpackError):
-        HpackDecoder(1 << 20, separates_timeouts=True).decode(b"\x40\x0c" + TIMEOUT + rest)
+        HpackDecoder(1 << 20, for_requests=True).decode(b"\x40\x0c" + TIMEOUT + rest)
 
 
 def test_calls_that_differ_only_in_their_deadline_share_one_header_list() -> None:
@@ -130,7 +130,7 @@ def test_a_timeout_is_validated_like_any_header(fields: Fields) -> None:
 )
 def test_separating_timeouts_changes_nothing_else(lists: list[list[tuple[bytes, bytes]]]) -> None:
     """Each list decodes to its own headers, with a placeholder for well-formed timeouts, of which the last counts."""
-    decoder, encoder = HpackDecoder(1 << 20, separates_timeouts=True), oracle.Encoder()
+    decoder, encoder = HpackDecoder(1 << 20, for_requests=True), oracle.Encoder()
     for fields in lists:
         hidden = [name == TIMEOUT and value in (b"1S", b"20m") for name, value in fields]
         expected = tuple(

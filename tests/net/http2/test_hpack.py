@@ -190,7 +190,7 @@ def test_the_cache_of_lists_is_bounded() -> None:
 @pytest.mark.parametrize("never_indexed", [True, False])
 def test_repeated_credentials_are_decoded_once(never_indexed: bool) -> None:
     """Calls that differ only in their timeout share one header list, and one with other credentials never does."""
-    theirs, ours = oracle.Encoder(), HpackDecoder(1 << 20, separates_timeouts=True)
+    theirs, ours = oracle.Encoder(), HpackDecoder(1 << 20, for_requests=True)
     kind = oracle.NeverIndexedHeaderTuple if never_indexed else oracle.HeaderTuple
 
     def decoded(number: int, token: bytes) -> HeaderList:
@@ -209,7 +209,7 @@ def test_repeated_credentials_are_decoded_once(never_indexed: bool) -> None:
 @pytest.mark.interpreted
 def test_never_indexed_credentials_are_not_huffman_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client such as grpc-js repeats its token in every block, and only the first one pays for decoding it."""
-    theirs, ours, decoded, decode = oracle.Encoder(), HpackDecoder(1 << 20, separates_timeouts=True), [], huffman.decode
+    theirs, ours, decoded, decode = oracle.Encoder(), HpackDecoder(1 << 20, for_requests=True), [], huffman.decode
     monkeypatch.setattr(huffman, "decode", lambda data: decoded.append(decode(data)) or decoded[-1])
     secret = oracle.NeverIndexedHeaderTuple(b"authorization", b"Bearer abc")
     for number in range(1, 50):

@@ -12,6 +12,7 @@ from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import seal
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, first_revision
+from raftcache.statemachine.model.result_codec import RETRIED_FAILURE
 from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
     CloseSession,
@@ -40,7 +41,6 @@ from raftcache.statemachine.tables.session_record import SESSION_VERSION
 from raftcache.statemachine.tables.sessions import (
     PLAIN_REPLY_BYTES,
     REPLY_OVERHEAD_BYTES,
-    RETRIED_FAILURE,
     session_key,
 )
 from raftcache.statemachine.verification import verify

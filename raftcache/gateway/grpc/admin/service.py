@@ -32,6 +32,7 @@ from raftcache.gateway.grpc.admin.jobs import JobService
 from raftcache.gateway.grpc.admin.namespaces import NamespaceService
 from raftcache.gateway.grpc.admin.redis_commands import RedisCommandService, RedisRunner
 from raftcache.gateway.grpc.admin.rules import RULES
+from raftcache.gateway.grpc.idempotency import refuse_idempotency_key
 from raftcache.gateway.grpc.server.handlers import AwaitedMethod, ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
@@ -80,6 +81,7 @@ class _AdminMethod:
         """Returns the serialized response, or the gRPC status of a `RaftCacheError`."""
         try:
             self._gateway.check_cluster(call.peer.cluster)
+            refuse_idempotency_key(call)
             caller = AdminCaller(self._gateway.authorizer, call.peer.login, self._action)
             await self._admit(caller)
             if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith(_LARGE_METHODS):

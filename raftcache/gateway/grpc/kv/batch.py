@@ -8,15 +8,18 @@ Rules of this file:
 - An operation can wait for seconds behind others on its slot. If rights change meanwhile, it is authorized again.
 - Responses are bounded. A result beyond the bound is replaced by an error, never truncated.
 - A batch is reported to its owner only when every operation has its result.
+- The exception is a `Batch` call with an idempotency key. It fails as a whole at the first error that a retry may
+  overcome, because a gRPC library retries only failed calls.
 """
 
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
+from raftcache.gateway.grpc.idempotency import IdempotentBatch
 from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
@@ -37,6 +40,8 @@ class Batch:
 
     __slots__ = (
         "begun_ns",
+        "error",
+        "idempotent",
         "operation_count",
         "remaining",
         "request_bytes",
@@ -68,6 +73,9 @@ class Batch:
         """The total bytes of the values in the results so far."""
         self.response_bytes_max = reply_bytes_max
         """The size of the largest response that the caller accepts, in bytes."""
+        self.idempotent: IdempotentBatch | None = None
+        self.error: RaftCacheError | None = None
+        """The error with which an `idempotent` batch has failed as a whole, or None."""
 
     def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
         """Serialises one result as it arrives, which spreads the work for a large response over several event-loop
@@ -241,9 +249,12 @@ class BatchRunner:
             )
             decoded = decode(gateway, self._peer, converter, message, queued.namespace)
             request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
+            if batch.idempotent is not None:
+                batch.idempotent.add(request, position)
         except RaftCacheError as error:
-            self._fail(result, error)
-            self._count_result(batch, complete)
+            if not self._maybe_fail_batch(batch, error):
+                self._fail(batch, result, error)
+                self._count_result(batch, complete)
             return
         started = _StartedOperation(batch, position, result, request, converter.method, gateway.authorizer.generation)
         self._request_bytes += started.request_bytes
@@ -268,7 +279,9 @@ class BatchRunner:
             unfinished.request_bytes -= started.request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
             if (failure := failure_of(reply)) is not None:
-                self._fail(result, failure, reply.shard)
+                if self._maybe_fail_batch(batch, failure):
+                    return
+                self._fail(batch, result, failure, reply.shard)
             elif size and batch.value_bytes + size > min(setting_max, batch.response_bytes_max):
                 by_setting = batch.value_bytes + size > setting_max
                 too_large = result_too_large(
@@ -276,13 +289,13 @@ class BatchRunner:
                     bytes_max=setting_max if by_setting else batch.response_bytes_max,
                     setting="limits.batch_reply_bytes_max" if by_setting else "",
                 )
-                self._fail(result, too_large, reply.shard)
+                self._fail(batch, result, too_large, reply.shard)
             elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
-                self._fail(result, in_flight_limit_error("key", unfinished_max), reply.shard)
+                self._fail(batch, result, in_flight_limit_error("key", unfinished_max), reply.shard)
             elif size and unfinished.bytes + size > 2 * unfinished_max:
                 # A write cannot simply be repeated to get its result, so it has twice the limit.
                 dropped = result_too_large(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
-                self._fail(result, dropped, reply.shard)
+                self._fail(batch, result, dropped, reply.shard)
             else:
                 batch.value_bytes += size
                 unfinished.bytes += size
@@ -294,9 +307,21 @@ class BatchRunner:
             self._count_result(batch, complete)
         self._advance(complete)
 
-    def _fail(self, result: kv_pb2.OperationResult, error: RaftCacheError, shard: int = -1) -> None:
+    def _maybe_fail_batch(self, batch: Batch, error: RaftCacheError) -> bool:
+        """Ends an `idempotent` batch if a retry may overcome `error`, and returns whether it did."""
+        is_transient = error.retryable or not error.definite or isinstance(error, DeadlineExpired)
+        if batch.idempotent is None or not is_transient:
+            return False
+        batch.error = error
+        self.stop()
+        self._on_complete([batch])
+        return True
+
+    def _fail(self, batch: Batch, result: kv_pb2.OperationResult, error: RaftCacheError, shard: int = -1) -> None:
         """Makes `error` the result of one operation, and counts it in the metrics. A negative `shard` means none."""
         fill_detail(result.error, error, shard)
+        if batch.idempotent is not None and batch.idempotent.call.is_retry:
+            result.error.definite = False
         self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:

@@ -17,6 +17,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.grpc.idempotency import refuse_idempotency_key
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink
@@ -59,6 +60,7 @@ class PipelineStream:
         self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._check_sign_in)
         try:
             gateway.check_cluster(call.peer.cluster)
+            refuse_idempotency_key(call, "a Batch call supports it")
         except RaftCacheError as error:
             self._close(error)
 

@@ -252,5 +252,6 @@ def _new_attempt(request: Request) -> Request:
         request.deadline_ns,
         repeated=not request.operation.writes(),
         namespaces_epoch=request.namespaces_epoch,
+        idempotency=request.idempotency,
         traceparent=request.traceparent,
     )

@@ -49,9 +49,17 @@ from raftcache.gateway.grpc.server.handlers import (
     stopping_error,
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache, SignInGate
+from raftcache.gateway.grpc.server.status import as_indefinite
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter
 from raftcache.net.addresses import format_address
-from raftcache.net.http2.grpc_wire import AUTHORIZATION_FIELD, CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
+from raftcache.net.http2.grpc_wire import (
+    AUTHORIZATION_FIELD,
+    CLUSTER_FIELD,
+    DETAILS_TRAILER,
+    INTERNAL,
+    PREVIOUS_ATTEMPTS_FIELD,
+)
+from raftcache.net.http2.hpack import IDEMPOTENCY_KEY_FIELD
 from raftcache.net.tls import ClientPortTls
 
 PING_INTERVAL_MIN_MS = 250
@@ -63,6 +71,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
 _AUTHORIZATION_FIELD = AUTHORIZATION_FIELD.decode()
+_IDEMPOTENCY_KEY_FIELD = IDEMPOTENCY_KEY_FIELD.decode()
 _NO_REQUEST = ErrorStatus(INTERNAL, "the request is not exactly one message")
 _BUG = ErrorStatus(INTERNAL, BUG)
 _EVICTED = ErrorStatus(
@@ -234,7 +243,7 @@ class GrpcioServer:
             on_ended(name, code, took_ns)
             self._clients.slow_calls.maybe_add(name, took_ns, call.peer.login, call.message)
             if isinstance(reply, ErrorStatus):
-                await self._abort(context, reply)
+                await self._abort(context, as_indefinite(reply) if call.is_retry else reply)
             assert isinstance(reply, bytes), reply
             return reply
 
@@ -282,11 +291,17 @@ class GrpcioServer:
     def _make_call(self, method: str, context: _Context) -> GrpcCall:
         """Returns a `GrpcCall` that has no message yet."""
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
-        return GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins, self._tls), None)
+        call = GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins, self._tls), None)
+        if _IDEMPOTENCY_KEY_FIELD in call.peer.metadata:
+            keys = [str(value) for name, value in context.invocation_metadata() or () if name == _IDEMPOTENCY_KEY_FIELD]
+            call.idempotency_key = ",".join(keys).encode("utf-8", "replace")
+            call.is_retry = call.peer.metadata.get(PREVIOUS_ATTEMPTS_FIELD.decode(), "0") != "0"
+        return call
 
     async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
         """Ends a call with an error status. It never returns, because grpcio's `abort` raises."""
-        trailers = ((_DETAILS_TRAILER, error_status.details),) if error_status.details else ()
+        details = ((_DETAILS_TRAILER, error_status.details),) if error_status.details else ()
+        trailers = (*details, *[(name.decode(), value.decode()) for name, value in error_status.trailers])
         await context.abort(_CODES[error_status.code], error_status.message, trailers)
 
     # --- Streams ------------------------------------------------------------------------------------------------------

@@ -51,6 +51,12 @@ class GrpcCall:
     peer: Peer
     token: Any
     """The server's own object for this call, by which it routes the response. Services do not use it."""
+    idempotency_key: bytes | None = None
+    """The metadata `idempotency-key`, unchecked, or None."""
+    is_retry: bool = False
+    """Whether the call has an idempotency key, and an earlier attempt may have taken effect. None of its errors is then
+    definite.
+    """
     counted_bytes: int = 0
     """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
 

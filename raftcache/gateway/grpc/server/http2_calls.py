@@ -25,6 +25,7 @@ from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
+from raftcache.gateway.grpc.server.status import as_indefinite
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.grpc_timeout import NO_TIMEOUT
 from raftcache.net.http2.grpc_wire import (
@@ -155,6 +156,16 @@ class Http2Call:
         handlers = self.connection.server.handlers
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
+    @property
+    def is_retry(self) -> bool:
+        """See `GrpcCall.is_retry`."""
+        return self.head.is_retry and self.stream.idempotency_key is not None
+
+    def send_error(self, error_status: ErrorStatus) -> None:
+        """Ends the call with an error status and no message (a trailers-only response)."""
+        trailers = grpc_wire.trailers_of(as_indefinite(error_status) if self.is_retry else error_status)
+        self.connection.http2.sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD + trailers, end=True)
+
     def release(self) -> None:
         """Frees the call's buffered request bytes, and cancels any memory reservation for its large message."""
         if self.reader is not None:
@@ -201,7 +212,7 @@ class RefusedCall(Http2Call):
         """Sends the call's error status, unless the call has already ended."""
         if not self.finished:
             self.on_reset()
-            self.connection.send_error(self.stream, self._error_status)
+            self.send_error(self._error_status)
 
 
 class ParkedCall(Http2Call):
@@ -241,7 +252,7 @@ class ParkedCall(Http2Call):
         """Ends the call with DEADLINE_EXCEEDED, because its time is up before its password was checked."""
         self.on_reset()
         message = "the deadline passed while the password was being checked; nothing was done"
-        self.connection.send_error(self.stream, ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
+        self.send_error(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
 
 
 class UnaryCall(Http2Call):
@@ -276,7 +287,11 @@ class UnaryCall(Http2Call):
     def submit(self, message: bytes) -> None:
         """Dispatches the complete request, or fails the call if the node is at an in-flight limit."""
         server, deadline_ns = self.connection.server, self.deadline_ns
-        call = GrpcCall(self.head.method, message, deadline_ns, self, self)
+        if self.stream.idempotency_key is not None:
+            deadline_ns = min(
+                deadline_ns, self.expires_ns
+            )  # However long the node pauses, it must not outlive its key.
+        call = GrpcCall(self.head.method, message, deadline_ns, self, self, self.stream.idempotency_key, self.is_retry)
         overloaded = call.admit(server.clients)
         if overloaded is not None:
             self.fail(server.gate.limit_status(self.login, overloaded))
@@ -295,7 +310,7 @@ class UnaryCall(Http2Call):
     def fail(self, error_status: ErrorStatus) -> None:
         """Ends the call with an error status from the server itself, without waiting for the service."""
         self.end()
-        self.connection.send_error(self.stream, error_status)
+        self.send_error(error_status)
         self._report(error_status.code)
 
     def on_reset(self) -> None:
@@ -394,7 +409,7 @@ class StreamCall(Http2Call):
         self.feed(b"")
         try:
             self._handler = self.route.stream_service.open(
-                GrpcCall(self.head.method, b"", self.deadline_ns, self, self), self
+                GrpcCall(self.head.method, b"", self.deadline_ns, self, self, self.stream.idempotency_key), self
             )
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
             clients.on_bug(error)
@@ -526,7 +541,7 @@ class StreamCall(Http2Call):
         self._end()
         connection = self.connection
         if not self._head_sent and error_status is not None:
-            connection.send_error(self.stream, error_status)
+            self.send_error(error_status)
         else:
             sender = connection.http2.sender
             if not self._head_sent:

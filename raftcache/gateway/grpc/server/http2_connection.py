@@ -94,6 +94,10 @@ after a GOAWAY with an error.
 """
 LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last responses on a connection that is closing."""
+SILENCE_NS_MAX: Final = 120 * NS_PER_SECOND
+"""A connection is closed unread after this long without input. Keepalive prevents that unless the node was paused. Its
+socket may then hold a write that the client has repeated elsewhere, and whose idempotency key has expired since.
+"""
 LOGINS_MAX: Final = 32
 """How many different credentials are remembered per connection. A proxy may send the calls of many users over one."""
 SIGN_IN_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
@@ -200,8 +204,11 @@ class GrpcConnection(asyncio.Protocol):
         """Parses HTTP/2. A Redis client on this port gets a Redis error that explains its mistake."""
         if self._ended_ns:
             return
-        self.now_ns = self.server.clock.monotonic_ns()
-        if self._half_closed_ns:
+        before_ns, self.now_ns = self.now_ns, self.server.clock.monotonic_ns()
+        if self.now_ns - before_ns > SILENCE_NS_MAX:
+            self._ended_ns = self.now_ns
+            self.abort()
+        if self._half_closed_ns or self._ended_ns:
             return
         if not self._received_any and self._transport is not None and data.startswith((b"*", b"PING")):
             self._transport.write(_NOT_REDIS)
@@ -419,11 +426,6 @@ class GrpcConnection(asyncio.Protocol):
         """Removes a call that has ended from those that wait for a password check, if it is among them."""
         if call.login in self._parked:
             self._parked[call.login].pop(call, None)
-
-    def send_error(self, stream: Http2Stream, error_status: ErrorStatus) -> None:
-        """Ends the call on `stream` with an error status and no message (a trailers-only response)."""
-        fields = grpc_wire.RESPONSE_HEAD + grpc_wire.trailers_of(error_status)
-        self.http2.sender.send_headers(stream, fields, end=True)
 
     # --- Reservations for large messages ------------------------------------------------------------------------------
 

@@ -161,7 +161,7 @@ class Http2GrpcServer:
             if not isinstance(response, ErrorStatus) and connection.is_full:
                 response = connection.full_error_status()
             if isinstance(response, ErrorStatus):
-                connection.send_error(stream, response)
+                call.send_error(response)
                 code = grpc_wire.STATUS_NAMES[response.code]
             else:
                 sender = connection.http2.sender

@@ -4,8 +4,7 @@ Rules of this file:
 - `CODES` maps each error class to a gRPC status code. A class that is not listed has the code of its nearest ancestor.
 - The code is for generic clients and proxies. The `reason` in the details is more exact, because several reasons share
   a code.
-- Generic retry policies repeat UNAVAILABLE, so only errors that certainly had no effect use it. An unknown outcome is
-  UNKNOWN, which none of them repeats.
+- Generic retry policies repeat UNAVAILABLE, so an attempt with an unknown outcome gets UNKNOWN.
 - Messages and metadata are truncated, because HTTP/2 peers may refuse more than 8 KiB of trailers.
 
 The details are a google.rpc.Status in the trailer `grpc-status-details-bin`. It is built here, because grpcio-status
@@ -123,7 +122,8 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
     """Returns the gRPC status of `error`, with details. A negative `shard` means none."""
     code, message = status_code(error), _truncate(error.message, MESSAGE_BYTES_MAX)
     number: int = code.value[0]
-    details = [_pack(_error_info(error, shard))]
+    info = _error_info(error, shard)
+    details = [_pack(info)]
     delay_ms = RETRY_DELAY_MS.get(error.reason, 0)
     if delay_ms:
         delay = duration_pb2.Duration(seconds=delay_ms // 1000, nanos=delay_ms % 1000 * 1_000_000)
@@ -135,8 +135,28 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
             reason=error.reason,
         )
         details.append(_pack(error_details_pb2.BadRequest(field_violations=[violation])))
-    status = status_pb2.Status(code=number, message=message, details=details)
-    return ErrorStatus(number, message, status.SerializeToString())
+    return _error_status(status_pb2.Status(code=number, message=message, details=details), info)
+
+
+def as_indefinite(error_status: ErrorStatus) -> ErrorStatus:
+    """Returns the status for a call that failed, although an earlier attempt or another part may have taken effect."""
+    status, info = status_pb2.Status.FromString(error_status.details), error_details_pb2.ErrorInfo()
+    if not status.details or not status.details[0].Unpack(info) or info.metadata["definite"] == "false":
+        return error_status
+    info.metadata["definite"] = "false"
+    status.details[0].Pack(info)
+    status.message += " (an earlier attempt or another part of this call may have taken effect)"
+    return _error_status(status, info)
+
+
+def _error_status(status: status_pb2.Status, info: error_details_pb2.ErrorInfo) -> ErrorStatus:
+    """Repeats the main facts as plain trailers, for clients that do not decode the details."""
+    trailers = (
+        (b"raftcache-reason", info.reason.encode()),
+        (b"raftcache-definite", info.metadata["definite"].encode()),
+        (b"raftcache-retryable", info.metadata["retryable"].encode()),
+    )
+    return ErrorStatus(status.code, status.message, status.SerializeToString(), trailers)
 
 
 def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int = -1) -> None:

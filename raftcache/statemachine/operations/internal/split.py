@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
-from raftcache.statemachine.model.layout import TABLE_DATA, is_sealed
+from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, is_sealed
 from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.results import Failure, InternalResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
@@ -41,11 +41,9 @@ from raftcache.statemachine.tables.namespaces import (
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 
-def split_copy_checksum(record_count: int, state_hash: int) -> bytes:
-    """Encodes a record count and a state hash as a checksum. A split uses it to verify that a child matches its part of
-    the parent.
-    """
-    return record_count.to_bytes(8, "big") + state_hash.to_bytes(HASH_BYTES, "big")
+def split_copy_checksum(record_count: int, state_hash: int, idempotency_hash: int) -> bytes:
+    """Returns the checksum by which a split verifies that a child matches its part of the parent."""
+    return record_count.to_bytes(8) + state_hash.to_bytes(HASH_BYTES) + idempotency_hash.to_bytes(8)
 
 
 class SplitOperation(Operation):
@@ -115,16 +113,22 @@ class ImportRecords(SplitOperation):
             )
         if is_next:
             pairs = list(zip(self.record_keys, self.records, strict=True))
-            if not all(key.startswith(TABLE_DATA) and (not record or is_sealed(key, record)) for key, record in pairs):
+            tables = (TABLE_DATA, TABLE_IDEMPOTENCY)
+            if not all(key.startswith(tables) and (not record or is_sealed(key, record)) for key, record in pairs):
                 return Failure(InvalidRequest.reason, "a copied record fails its checksum; nothing was changed")
             ownership.import_term, ownership.import_number = self.term, self.number
             table.revision = max(table.revision, self.revision)
             for key, record in pairs:
-                table.import_record(key, record or None)
+                if key.startswith(TABLE_DATA):
+                    table.import_record(key, record or None)
+                else:
+                    table.idempotency.write_segment(key, record or None)
         hashes = table.hashes
         return InternalResult(
             table.revision,
-            self.checksum is None or self.checksum == split_copy_checksum(hashes.record_count(), hashes.total()),
+            self.checksum is None
+            or self.checksum
+            == split_copy_checksum(hashes.record_count(), hashes.total(), table.idempotency.index.hash),
         )
 
     def step_records(self) -> int:

@@ -1,0 +1,93 @@
+"""The formats of idempotency keys: the *token* that a write carries, and the *segments* that store the results.
+
+A segment is one record with the results of about a hundred consecutive writes, which expire together. A record for each
+write would double the cost of a put.
+
+    record key    W | the shard time at which the segment expires, u64
+    record        version u8 | count u8 | one head for each write | one body for each write | checksum
+    head          key id (user u32, hash of the key) | size of head and body u32
+    body          hash of the request | encoded result
+"""
+
+from struct import Struct
+from typing import Final, NewType
+
+from raftcache.config.settings import LimitsSection
+from raftcache.ids import UserId
+from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_IDEMPOTENCY, seal
+
+IdempotencyToken = NewType("IdempotencyToken", bytes)
+"""A write's idempotency key as it travels to the log: `key id | request hash | previous key hash | LIMITS`."""
+
+USER_BYTES: Final = 4
+KEY_HASH_BYTES: Final = 10
+"""The length of a key's hash. Two keys with the same hash have different request hashes, so the later one is refused.
+At 50,000 writes a second to one shard, that happens once in 50,000 years.
+"""
+REQUEST_HASH_BYTES: Final = 16
+KEY_ID_BYTES: Final = USER_BYTES + KEY_HASH_BYTES
+HEAD_BYTES: Final = KEY_ID_BYTES + 4
+HEADS_AT: Final = 2
+PREVIOUS_AT: Final = KEY_ID_BYTES + REQUEST_HASH_BYTES
+LIMITS_AT: Final = PREVIOUS_AT + KEY_HASH_BYTES
+LIMITS: Final = Struct(">IQI")
+"""The key's TTL in milliseconds, the size limit of the table, and that of a stored result. They decide state, so they go
+through the log.
+"""
+TOKEN_BYTES: Final[int] = LIMITS_AT + LIMITS.size
+NO_PREVIOUS: Final = bytes(KEY_HASH_BYTES)
+
+EMPTY_SEGMENT: Final = b"\1\0" + bytes(HASH_BYTES)
+SEGMENT_BYTES: Final = 4_000
+"""The size from which a segment takes no more results. With small ones, it then fills one page of the store."""
+
+_U32: Final = Struct(">I").pack
+_BEGINNINGS: Final = [bytes((EMPTY_SEGMENT[0], count)) for count in range(256)]
+
+
+def make_token(
+    user: UserId, key_hash: bytes, request_hash: bytes, limits: LimitsSection, previous: bytes = NO_PREVIOUS
+) -> IdempotencyToken:
+    """Returns a write's token. `previous` is the key hash of a write that must be applied before it."""
+    # A split sends a segment in one frame, which has room for `batch_bytes_max`.
+    packed = LIMITS.pack(limits.idempotency_ttl_ms, limits.idempotency_bytes_max, limits.batch_bytes_max)
+    return IdempotencyToken(b"".join([_U32(user), key_hash, request_hash, previous, packed]))
+
+
+def segment_key(expiry_ms: int) -> bytes:
+    """Returns the record key of the segment that expires at this shard time."""
+    return TABLE_IDEMPOTENCY + expiry_ms.to_bytes(8)
+
+
+def with_body(key: bytes, segment: bytes, key_id: bytes, body: bytes) -> bytes:
+    """Returns the record `segment`, which is stored under `key`, with one more write."""
+    count = segment[1]
+    bodies_at = HEADS_AT + count * HEAD_BYTES
+    heads, bodies = segment[HEADS_AT:bodies_at], segment[bodies_at:-HASH_BYTES]
+    return seal(key, b"".join([_BEGINNINGS[count + 1], heads, key_id, _U32(HEAD_BYTES + len(body)), bodies, body]))
+
+
+def body_of(segment: bytes, key_id: bytes) -> bytes | None:
+    """Returns the body that the record `segment` has for `key_id`, or None."""
+    begin = heads_end = HEADS_AT + segment[1] * HEAD_BYTES
+    for at in range(HEADS_AT, heads_end, HEAD_BYTES):
+        end = begin + u32_at(segment, at + KEY_ID_BYTES) - HEAD_BYTES
+        if segment[at : at + KEY_ID_BYTES] == key_id:
+            return segment[begin:end]
+        begin = end
+    return None
+
+
+def without_bodies(segment: bytes) -> bytes:
+    """Returns a segment's record cut down to its heads and its checksum."""
+    return segment[: HEADS_AT + segment[1] * HEAD_BYTES] + segment[-HASH_BYTES:]
+
+
+def u32_at(data: bytes, at: int) -> int:
+    """Returns the big-endian number at offset `at`. Compiled, this is ten times as fast as `int.from_bytes`."""
+    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
+
+
+def segment_hash(segment: bytes) -> int:
+    """Returns 60 bits of a segment's checksum. The hash of a table is their XOR over all its segments."""
+    return u32_at(segment, len(segment) - 8) << 28 ^ u32_at(segment, len(segment) - 4)

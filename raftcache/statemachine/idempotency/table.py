@@ -1,0 +1,149 @@
+"""The idempotency keys of one shard, with the results of their writes.
+
+Rules of this file:
+- A key belongs to its user, and is never removed before its TTL is over. A full table refuses new keys instead.
+- A user may take only as many bytes as are still free (Choudhury and Hahne, "Dynamic queue length thresholds"). So one
+  user fills at most half of the table, and there is always room for another.
+- Keys belong to the shard and not to a slot. Both children of a split get all of them.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
+from raftcache.statemachine.idempotency.index import IdempotencyIndex
+from raftcache.statemachine.idempotency.records import (
+    EMPTY_SEGMENT,
+    KEY_ID_BYTES,
+    LIMITS,
+    LIMITS_AT,
+    NO_PREVIOUS,
+    PREVIOUS_AT,
+    REQUEST_HASH_BYTES,
+    SEGMENT_BYTES,
+    USER_BYTES,
+    IdempotencyToken,
+    body_of,
+    segment_hash,
+    segment_key,
+    u32_at,
+    with_body,
+)
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.model.layout import damaged_record_error, is_sealed
+from raftcache.statemachine.model.result_codec import decode_cached_result, encode_cached_result
+from raftcache.statemachine.model.results import Failure, Result
+
+EXPIRED_PER_ENTRY: Final = 128
+"""The most segments that one log entry removes. That takes about a millisecond."""
+TTL_SLACK_DIVISOR: Final = 32
+"""A segment outlives its first key by this fraction of the TTL, and takes further keys for as long."""
+
+_KEY_REUSED: Final = Failure(
+    InvalidRequest.reason, "this idempotency-key was used for another request: send a new key with each new request"
+)
+_OUT_OF_ORDER: Final = Failure(Unavailable.reason, "an earlier write of the batch is not applied yet")
+_RESULT_DROPPED: Final = Failure(
+    OutcomeUnknown.reason, "the first attempt was carried out, but its result was too large to keep: read the keys"
+)
+
+
+class IdempotencyTable:
+    """Recognizes repeated writes by their tokens. In all methods, `now_ms` is the shard time."""
+
+    def __init__(
+        self, records: Memtable, index: IdempotencyIndex, on_written: Callable[[bytes, int, bool], None]
+    ) -> None:
+        """`on_written` gets the record key of each changed segment, its size, and whether it is new."""
+        self.index = index
+        self._records = records
+        self._on_written = on_written
+        self._read_bytes = 0
+
+    def take_read_bytes(self) -> int:
+        """Returns the bytes of the segments that were read since the last call."""
+        read_bytes, self._read_bytes = self._read_bytes, 0
+        return read_bytes
+
+    def admit(self, token: IdempotencyToken, now_ms: int) -> Result | None:
+        """Returns None if the write is to be executed, and otherwise its stored result or a refusal. Raises: `Corruption`."""
+        result = self.stored_result(token, now_ms)
+        if result is not None:
+            return result
+        index, previous = self.index, token[PREVIOUS_AT:LIMITS_AT]
+        bytes_max: int = LIMITS.unpack_from(token, LIMITS_AT)[1]
+        if index.bytes_by_user.get(u32_at(token, 0), 0) >= bytes_max - index.used_bytes:
+            return Failure(
+                Overloaded.reason,
+                f"the results of this user's recent writes with an idempotency-key fill the user's part of {bytes_max} "
+                "bytes in this shard: retry when older ones have expired, or raise limits.idempotency_bytes_max",
+            )
+        return (
+            _OUT_OF_ORDER
+            if previous != NO_PREVIOUS and self._find(token[:USER_BYTES] + previous, now_ms) is None
+            else None
+        )
+
+    def stored_result(self, token: IdempotencyToken, now_ms: int) -> Result | None:
+        """Returns the reply to a write whose key is known, or None if it is new. Raises: `Corruption`."""
+        body = self._find(token[:KEY_ID_BYTES], now_ms)
+        if body is None:
+            return None
+        if body[:REQUEST_HASH_BYTES] != token[KEY_ID_BYTES:PREVIOUS_AT]:
+            return _KEY_REUSED
+        return decode_cached_result(body[REQUEST_HASH_BYTES:]) if len(body) > REQUEST_HASH_BYTES else _RESULT_DROPPED
+
+    def store_result(self, token: IdempotencyToken, result: Result, now_ms: int) -> None:
+        """Stores the result of a write that `admit` has accepted. Raises: `Corruption`."""
+        limits: tuple[int, int, int] = LIMITS.unpack_from(token, LIMITS_AT)
+        (ttl_ms, _, result_bytes_max), index = limits, self.index
+        key = index.order[-1] if index.order else b""
+        last_expiry_ms = index.segments[key].expiry_ms if key else 0
+        segment = self._read(key) if last_expiry_ms >= now_ms + max(1, ttl_ms) else None
+        if segment is None or len(segment) >= SEGMENT_BYTES:
+            expiry_ms = max(last_expiry_ms + 1, now_ms + ttl_ms + ttl_ms // TTL_SLACK_DIVISOR)
+            key, segment = segment_key(expiry_ms), EMPTY_SEGMENT
+        encoded = encode_cached_result(result)
+        body = token[KEY_ID_BYTES:PREVIOUS_AT] + (encoded if len(encoded) <= result_bytes_max else b"")
+        self.write_segment(key, with_body(key, segment, token[:KEY_ID_BYTES], body))
+
+    def lookups(self, token: IdempotencyToken) -> list[bytes]:
+        """Returns the keys of the records that `admit` and `store_result` may read."""
+        index, previous_id = self.index, token[:USER_BYTES] + token[PREVIOUS_AT:LIMITS_AT]
+        return index.candidates(token[:KEY_ID_BYTES]) + index.candidates(previous_id) + index.order[-1:]
+
+    def remove_expired(self, now_ms: int) -> None:
+        """Removes up to `EXPIRED_PER_ENTRY` expired segments."""
+        index = self.index
+        for key in index.order[:EXPIRED_PER_ENTRY]:
+            if index.segments[key].expiry_ms > now_ms:
+                return
+            self.write_segment(key, None)
+
+    def write_segment(self, key: bytes, record: bytes | None) -> None:
+        """Stores and indexes a segment, or removes it if `record` is None."""
+        is_new, size = key not in self.index.segments, 0 if record is None else len(record)
+        if record is not None:
+            self.index.update(key, record)
+        elif not is_new:
+            self.index.remove(key)
+        self._records.set(key, record)
+        self._on_written(key, size, is_new)
+
+    def _find(self, key_id: bytes, now_ms: int) -> bytes | None:
+        """Returns the body that is stored for `key_id`, or None if there is none or it has expired."""
+        for key in self.index.candidates(key_id):
+            if self.index.segments[key].expiry_ms > now_ms:
+                if (body := body_of(self._read(key), key_id)) is not None:
+                    return body
+        return None
+
+    def _read(self, key: bytes) -> bytes:
+        """Returns an indexed segment. Raises: `Corruption` if it is missing, damaged or outdated."""
+        record = self._records.active.get(key)
+        if record is None:
+            record = self._records.get(key) or b""
+            if not is_sealed(key, record) or segment_hash(record) != self.index.segments[key].hash:
+                raise damaged_record_error(key, record, "is missing, damaged or outdated")
+        self._read_bytes += len(record)
+        return record
