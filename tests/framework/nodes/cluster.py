@@ -36,6 +36,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
+from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
@@ -658,6 +659,7 @@ class InProcessCluster:
         *,
         timeout_ns: int = TIMEOUT_NS,
         stamp: SessionStamp | None = None,
+        idempotency: IdempotencyToken | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         ordered: bool = False,
         shard: ShardId | None = None,
@@ -676,6 +678,7 @@ class InProcessCluster:
             deadline_ns,
             shard=shard,
             stamp=stamp,
+            idempotency=idempotency,
             consistency=consistency,
             ordered=ordered,
         )

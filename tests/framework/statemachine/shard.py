@@ -2,8 +2,9 @@
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ShardId, Slot, Term
+from raftcache.ids import Index, ShardId, Slot, Term, UserId
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
+from raftcache.statemachine.idempotency.records import KEY_HASH_BYTES, REQUEST_HASH_BYTES, IdempotencyToken, make_token
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import SLOT_COUNT, serial_of, slot_in
@@ -132,6 +133,12 @@ class Shard:
         found = verify(self.records)
         assert found.problems == []
         assert (self.machine.record_count, self.machine.state_hash) == (found.record_count, found.state_hash)
+
+
+def token(key: int, *, user: int = 0, request: int = 0, previous: int = 0, **limits: int) -> IdempotencyToken:
+    """Returns an idempotency token whose hashes are these numbers. A `previous` of 0 means none."""
+    hashes = key.to_bytes(KEY_HASH_BYTES), request.to_bytes(REQUEST_HASH_BYTES)
+    return make_token(UserId(user), *hashes, LimitsSection(**limits), previous.to_bytes(KEY_HASH_BYTES))
 
 
 def summary(change: Change) -> tuple[bytes, int, int, bytes | None]:

@@ -26,8 +26,10 @@ def apply_command(machine: StateMachine, operation: Operation) -> Result:
 
 def copy_commands(parent: StateMachine, at: int) -> list[ImportRecords]:
     """Returns one command for each child that copies all its records. `at` is the first slot of the second child."""
-    batch = SplitCopyBatch(parent.table, SplitCopyTracker(), Slot(at))
-    batch.add_next(1 << 40)
+    tracker = SplitCopyTracker()
+    batch = SplitCopyBatch(parent.table, tracker, Slot(at))
+    while not tracker.has_passed_all:
+        batch.add_next(1 << 40)
     return [ImportRecords(TERM, 1, parent.revision, part.record_keys, part.records) for part in batch.parts]
 
 

@@ -70,7 +70,7 @@ from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from tests.framework.statemachine.collections import StoredCollection, check_pages
-from tests.framework.statemachine.shard import ALL_SLOTS, TERM, slot_for
+from tests.framework.statemachine.shard import ALL_SLOTS, TERM, slot_for, token
 
 CONFIG = LmdbConfig(map_bytes_min=1 << 26)
 SHARD = ShardId(1)
@@ -101,11 +101,13 @@ class Replica:
         if not is_filling:
             self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))
 
-    def run(self, *operations: Operation, sequence: int = 0) -> None:
-        """Applies the operations as one entry, in the first session if there is a `sequence` number."""
+    def run(self, *operations: Operation, sequence: int = 0, key: int = 0) -> None:
+        """Applies the operations as one entry: with a `sequence` number of the first session, or an idempotency `key`."""
         stamp = SessionStamp(SESSION, sequence, 1) if sequence else None
         index = Index(self.machine.applied_index + 1)
-        commands = [Command(operation, slot_for(operation), stamp) for operation in operations]
+        commands = [
+            Command(operation, slot_for(operation), stamp, token(key) if key else None) for operation in operations
+        ]
         data = encode_batch(commands, proposed_ms=index, time_of_day=(NOW_MS + index, NOW_MS + index))
         self.machine.apply(index, TERM, data)
         self.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
@@ -294,6 +296,26 @@ def test_writes_of_a_lost_session_are_not_repeated(replica: Replica) -> None:
     replica.run(Put(b"plain", b"1"))
     saved, loss = replica.recover(state)
     assert (stored(b"count"), len(KEYS) + 1) == (loss.keys, len(saved))
+
+
+@pytest.mark.parametrize("keys_lost", [False, True])
+def test_writes_with_an_idempotency_key_are_not_repeated(replica: Replica, keys_lost: bool) -> None:
+    """A retry is recognized if the damage lies elsewhere. Otherwise the key that it writes is named as lost."""
+    replica.run(Increment(b"count"), key=0xABCDEF123456)
+    state = replica.checkpoint()
+    flip_in(state, bytes.fromhex("ABCDEF123456") if keys_lost else value(KEYS[3]))
+    replica.run(Increment(b"count"), key=0xABCDEF123456)
+    assert keys_lost == (b"count" not in replica.recover(state)[0])
+
+
+def test_retry_of_a_write_that_was_skipped_is_not_taken_for_new(replica: Replica) -> None:
+    """The first attempt depended on a lost value, which a later put has replaced."""
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[3]))
+    replica.run(Increment(KEYS[3]), key=1)
+    replica.run(Put(KEYS[3], b"5"))
+    replica.run(Increment(KEYS[3]), key=1)
+    assert stored(KEYS[3]) == replica.recover(state)[1].keys
 
 
 def test_write_that_a_quota_refused_does_not_appear(replica: Replica) -> None:

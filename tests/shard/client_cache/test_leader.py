@@ -15,6 +15,7 @@ from raftcache.statemachine.operations import Append, OpenSession, PutMany, Sess
 from raftcache.v1.cache_pb2 import CacheRequest
 from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, configure
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+from tests.framework.statemachine.shard import token
 
 DELEGATION_TICKS = 20
 
@@ -176,6 +177,18 @@ def test_a_write_that_times_out_while_it_waits_has_no_effect(nodes, leader, clie
     write = nodes.put(leader, b"k", timeout_ns=300 * NS_PER_MS)
     nodes.tick(DELEGATION_TICKS + 5)
     assert (DeadlineExpired, b"old") == (type(write.result), nodes.get(leader, b"k").result.entry.value)
+
+
+def test_a_write_with_an_idempotency_key_waits_for_the_recall(nodes, leader, follower, client) -> None:
+    """Two attempts wait at different nodes, and get the same result."""
+    writes = [
+        nodes.ask(node, Append(b"k", b"+"), idempotency=token(1), timeout_ns=60_000 * NS_PER_MS)
+        for node in (leader, follower)
+    ]
+    nodes.tick(2)
+    assert [[], []] == [write.replies for write in writes]
+    nodes.until(lambda: all(write.replies for write in writes), "both attempts end")
+    assert (writes[0].result, b"old+") == (writes[1].result, nodes.get(leader, b"k").result.entry.value)
 
 
 def test_a_write_in_a_session_is_refused_and_its_slot_gets_no_copies_until_the_retry(nodes, leader, client) -> None:

@@ -46,6 +46,7 @@ from raftcache.errors import (
     WrongType,
 )
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
+from raftcache.net.http2.hpack import Fields
 from raftcache.v1 import types_pb2
 
 DOMAIN = "raftcache"
@@ -151,11 +152,14 @@ def as_indefinite(error_status: ErrorStatus) -> ErrorStatus:
 
 def _error_status(status: status_pb2.Status, info: error_details_pb2.ErrorInfo) -> ErrorStatus:
     """Repeats the main facts as plain trailers, for clients that do not decode the details."""
-    trailers = (
+    trailers: Fields = (
         (b"raftcache-reason", info.reason.encode()),
         (b"raftcache-definite", info.metadata["definite"].encode()),
         (b"raftcache-retryable", info.metadata["retryable"].encode()),
     )
+    if info.reason == QuotaExceeded.reason:
+        # It has the code of OVERLOADED, which retry policies repeat. This stops them (gRFC A6).
+        trailers += ((b"grpc-retry-pushback-ms", b"-1"),)
     return ErrorStatus(status.code, status.message, status.SerializeToString(), trailers)
 
 

@@ -1,0 +1,107 @@
+"""Writes with an idempotency key apply once in a cluster, whatever happens between their attempts."""
+
+from typing import Any
+
+import pytest
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, StorageFull
+from raftcache.statemachine.operations import Increment, Put
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, PendingRequest
+from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of, restart_without_state
+from tests.framework.nodes.split_cluster import SplitCluster
+from tests.framework.statemachine.shard import token
+
+
+@pytest.fixture
+def nodes() -> InProcessCluster:
+    """A cluster that node 1 leads."""
+    nodes = InProcessCluster()
+    nodes.make_leader(nodes[1])
+    return nodes
+
+
+def increment(nodes: InProcessCluster, node: InProcessNode, key: int, **options: Any) -> PendingRequest:
+    return nodes.ask(node, Increment(b"n"), idempotency=token(key), **options)
+
+
+def test_one_key_at_all_nodes_at_once(nodes: InProcessCluster) -> None:
+    """Plain puts, which a leader otherwise merges, get one revision."""
+    attempts = [nodes.put(node, b"k", idempotency=token(1), run=False) for node in [*nodes, *nodes]]
+    nodes.run()
+    assert [1] * 6 == [each.result.revision for each in attempts]
+
+
+def test_a_leader_that_is_cut_off_lets_the_client_retry_elsewhere(nodes: InProcessCluster) -> None:
+    """It does not keep the write until its deadline."""
+    increment(nodes, nodes[1], 1)
+    nodes.isolate(nodes[1])
+    lost = increment(nodes, nodes[1], 2, timeout_ns=60 * NS_PER_SECOND)
+    nodes.until(lambda: bool(lost.replies), "the attempt ends", ticks=40)
+    assert isinstance(lost.result, OutcomeUnknown)
+    assert [1, 2] == [increment(nodes, nodes.lead(), key).result.value for key in (1, 2)]
+
+
+def test_a_write_is_not_proposed_after_its_deadline(nodes: InProcessCluster) -> None:
+    """Its node may have been paused for longer than the key is kept."""
+    assert isinstance(increment(nodes, nodes[2], 1, timeout_ns=0).result, DeadlineExpired)
+    assert nodes.get(nodes[1], b"n").result.entry is None
+
+
+def test_a_full_disk_still_gives_a_retry_its_result(nodes: InProcessCluster) -> None:
+    """Only new keys are refused."""
+    increment(nodes, nodes[1], 1)
+    for node in nodes:
+        node.disk_free = 0
+    nodes.tick(30)
+    assert isinstance(increment(nodes, nodes[2], 2).result, StorageFull)
+    assert [1, 1, 1] == [increment(nodes, node, 1).result.value for node in nodes]
+
+
+def test_a_snapshot_carries_the_keys(nodes: InProcessCluster) -> None:
+    """A node that has lost its state recognizes a retry."""
+    increment(nodes, nodes[1], 1)
+    nodes.tick(2)
+    checkpoint(nodes, nodes[2])
+    restart_without_state(nodes[2])
+    nodes.until(nodes.caught_up, "it has a state")
+    assert 1 == increment(nodes, nodes.make_leader(nodes[2]), 1).result.value
+
+
+def test_cold_results_do_not_block_the_event_loop(nodes: InProcessCluster) -> None:
+    """The segments of a retry and of a new key are loaded in the background."""
+    swap = Put(b"k", bytes(9000), return_previous=True)
+    first = [nodes.ask(nodes[1], swap, idempotency=token(key)).result for key in range(1, 6)]
+    with cold_pages(nodes):
+        assert first[2] == nodes.ask(nodes[1], swap, idempotency=token(3)).result
+        assert 1 == increment(nodes, nodes[1], 9).result.value
+
+
+@pytest.mark.slow
+def test_an_idle_shard_removes_expired_keys(nodes: InProcessCluster) -> None:
+    """It needs no client's write for that."""
+    nodes.put(nodes[1], b"k", idempotency=token(1, idempotency_ttl_ms=1000))
+    assert machine_of(nodes[1]).table.idempotency.index.used_bytes
+    nodes.until(lambda: not any(machine_of(node).table.idempotency.index.used_bytes for node in nodes), "they are gone")
+
+
+@pytest.mark.slow
+def test_a_split_copies_the_keys_from_before_and_during_it() -> None:
+    """A write arrives with each batch of the copy, and older keys expire meanwhile."""
+    nodes = SplitCluster(split_batch_bytes=8000)
+    writes: list[PendingRequest] = []
+
+    def write(key: int) -> PendingRequest:
+        swap = Put(b"k%d" % (key % 7), bytes(900), return_previous=True)
+        return nodes.ask(nodes[1], swap, idempotency=token(key), timeout_ns=60 * NS_PER_SECOND)
+
+    for key in range(1000, 1030):
+        nodes.put(nodes[1], b"k", idempotency=token(key, idempotency_ttl_ms=100 * (key - 999)))
+    writes += [write(key) for key in range(1, 30)]
+    parent, job = machine_of(nodes[2]), nodes.begin_split()
+    while parent.is_open:
+        assert len(writes) < 400
+        writes.append(write(len(writes) + 1))
+        nodes.tick()
+    nodes.end_of(job)
+    assert [each.result.revision for each in writes] == [write(key + 1).result.revision for key in range(len(writes))]

@@ -1,0 +1,169 @@
+"""A shard applies a write with an idempotency key once, and remembers the key for its whole TTL."""
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.ids import Slot
+from raftcache.statemachine.codec import decode_batch, encode_batch
+from raftcache.statemachine.idempotency.records import IdempotencyToken
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.operations import Command, Delete, Increment, Operation, Put, Scan
+from raftcache.statemachine.tables.meta import ShardPhase
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
+from raftcache.statemachine.tables.state_indexes import StateIndexes
+from raftcache.statemachine.verification import verify
+from tests.framework.statemachine.shard import Shard, slot_for, token
+from tests.framework.statemachine.split import split_machine
+
+TTL_MS = 300_000
+INCREMENT = Increment(b"n")
+
+
+def write(shard: Shard, key: IdempotencyToken, operation: Operation = INCREMENT, *, at_ms: int = 0) -> Any:
+    (result,) = shard.apply(encode_batch([Command(operation, slot_for(operation), None, key)], proposed_ms=at_ms))
+    return result
+
+
+def test_tokens_survive_the_log() -> None:
+    """Plain puts have their own encoding, and a token belongs to one command only."""
+    commands = [Command(each, Slot(1), None, key) for each in (Put(b"k", b""), INCREMENT) for key in (token(1), None)]
+    assert commands == decode_batch(encode_batch(commands, proposed_ms=0))[1]
+
+
+def test_a_retry_gets_the_first_result_and_the_key_stays_hidden() -> None:
+    """The key takes no revision, and is neither counted nor scanned."""
+    shard = Shard()
+    assert [1, 2, 1, 2] == [write(shard, token(key)).value for key in (1, 2, 1, 2)]
+    assert (2, 1, 1) == (shard.machine.revision, shard.machine.record_count, shard.scan(Scan(b"")).count)
+
+
+def test_a_key_belongs_to_one_request_of_one_user() -> None:
+    """Another request is refused even in another slot, and another user has keys of its own."""
+    shard = Shard()
+    write(shard, token(1))
+    assert "INVALID_REQUEST" == write(shard, token(1, request=1), Put(b"other", b"")).reason
+    assert (None, 2, 1) == (shard.get(b"other"), write(shard, token(1, user=5)).value, write(shard, token(1)).value)
+
+
+def test_a_refusal_is_final() -> None:
+    """A late attempt is not applied after the client was told that the write failed."""
+    shard = Shard()
+    shard.one(Put(b"n", b"text"))
+    first = write(shard, token(1))
+    shard.one(Delete(b"n"))
+    assert (first.reason, None) == (write(shard, token(1)).reason, shard.get(b"n"))
+
+
+def test_refusals_that_send_a_write_elsewhere_are_not_stored() -> None:
+    """The same key succeeds once its namespace has arrived, or has been replaced."""
+    shard = Shard()
+    assert "UNAVAILABLE" == write(shard, token(1), Increment(b"n", namespace=16)).reason
+    shard.allocate(QuotaShare(Namespace(17, "ours")))
+    assert "NAMESPACE_CHANGED" == write(shard, token(1), Increment(b"n", namespace=16)).reason
+    assert 1 == write(shard, token(1), Increment(b"n", namespace=17)).value
+
+
+def test_a_write_waits_for_the_previous_one_of_its_batch() -> None:
+    """It is refused until that one is applied."""
+    shard = Shard()
+    assert "UNAVAILABLE" == write(shard, token(2, previous=1)).reason
+    assert [1, 2] == [write(shard, key).value for key in (token(1), token(2, previous=1))]
+
+
+def test_a_result_too_large_to_keep_is_not_produced_again() -> None:
+    """The retry learns that it has no result, and writes nothing."""
+    shard, key, swap = Shard(), token(1, batch_bytes_max=100), Put(b"k", b"new", return_previous=True)
+    shard.one(Put(b"k", bytes(200)))
+    assert bytes(200) == write(shard, key, swap).previous.value
+    assert ("OUTCOME_UNKNOWN", 2) == (write(shard, key, swap).reason, shard.machine.revision)
+
+
+def test_a_full_table_refuses_new_keys_and_leaves_room_for_other_users() -> None:
+    """It forgets nothing, also after a restart, and takes new keys once old ones have expired."""
+    shard, keys = Shard(), [token(key, idempotency_bytes_max=2000) for key in range(1, 41)]
+    first = [write(shard, key) for key in keys]
+    assert "OVERLOADED" == first[-1].reason
+    assert 1000 <= shard.machine.table.idempotency.index.used_bytes < 1050
+    shard.reload()
+    assert first == [write(shard, key, at_ms=TTL_MS - 1) for key in keys]
+    applied = sum(hasattr(result, "value") for result in first)
+    assert applied + 1 == write(shard, token(1, user=5, idempotency_bytes_max=2000)).value
+    assert applied + 2 == write(shard, keys[-1], at_ms=TTL_MS * 11 // 10).value
+
+
+def test_keys_last_for_their_ttl_whenever_a_replica_restarts() -> None:
+    """Two replicas get random keys with different TTLs. One restarts often, and both store the same records."""
+    random, shard, restarting, now_ms = Random(1), Shard(), Shard(), 1000
+    applied: dict[int, tuple[int, int, int]] = {}
+    for step in range(1200):
+        now_ms += random.choice([0] * 60 + [1, 5, 40, 400])
+        key, ttl_ms = random.randrange(1, 400), random.choice([1000, 2000])
+        value, same = [
+            write(each, token(key, idempotency_ttl_ms=ttl_ms), at_ms=now_ms).value for each in (shard, restarting)
+        ]
+        assert value == same
+        first_value, since_ms, first_ttl_ms = applied.get(key, (0, 0, 0))
+        if value == first_value:
+            assert now_ms < since_ms + 2100
+        else:
+            assert now_ms >= since_ms + first_ttl_ms
+            applied[key] = value, now_ms, ttl_ms
+        if step % 170 == 0:
+            restarting.reload()
+    assert len(applied) < int(shard.value(b"n")) < 1000
+    assert list(shard.records.scan(b"", None)) == list(restarting.records.scan(b"", None))
+    shard.run(at_ms=now_ms + 2100)
+    index = shard.machine.table.idempotency.index
+    assert ([], 0, {}, 0) == (list(shard.records.scan(b"W", None)), index.used_bytes, index.bytes_by_user, index.hash)
+
+
+def test_the_verification_indexes_the_keys() -> None:
+    """A state machine that starts from those indexes knows the keys of all segments."""
+    shard, indexes = Shard(), StateIndexes()
+    first = [write(shard, token(key), Put(b"k", bytes(2500), return_previous=True)) for key in range(1, 50)]
+    indexes.begin(shard.records)
+    assert verify(shard.records, indexes.add).ok
+    shard.machine = StateMachine(shard.records, shard.limits, indexes)
+    assert first == [write(shard, token(key)) for key in range(1, 50)]
+
+
+@pytest.mark.parametrize("damage", ["flipped", "outdated", "missing"])
+def test_a_damaged_segment_stops_the_replica(damage: str) -> None:
+    """The verification, a start and a retry all notice it."""
+    shard = Shard()
+    write(shard, token(1))
+    ((key, outdated),) = shard.records.scan(b"W", None)
+    write(shard, token(2))
+    records = shard.records
+    current = records.get(key)
+    records.delete(key)
+    if damage != "missing":
+        records.put(key, outdated if damage == "outdated" else current[:30] + b"?" + current[31:])
+    assert not verify(records).ok
+    with pytest.raises(Corruption):
+        StateMachine(records, shard.limits)
+    with pytest.raises(Corruption):
+        write(shard, token(2))
+
+
+def test_replicas_with_different_keys_have_different_hashes() -> None:
+    """So the comparison of replicas covers the keys."""
+    one, other = Shard(), Shard()
+    write(one, token(1))
+    write(other, token(2))
+    assert one.machine.table_hashes() != other.machine.table_hashes()
+
+
+def test_both_children_of_a_split_know_the_keys() -> None:
+    """The closed parent sends a retry on to them."""
+    parent, writes = Shard(), [(token(1), Increment(b"{bar}")), (token(2), Increment(b"{foo}"))]
+    first = [write(parent, *each, at_ms=1000) for each in writes]
+    lower, upper = [Shard(shard=shard, ranges=(), phase=ShardPhase.FILLING) for shard in (8, 9)]
+    split_machine(parent.machine, (lower.machine, upper.machine), 8192)
+    upper.reload()
+    assert "WRONG_SHARD" == write(parent, *writes[0]).reason == write(lower, token(3), writes[1][1]).reason
+    assert first == [write(lower, *writes[0], at_ms=TTL_MS), write(upper, *writes[1], at_ms=TTL_MS)]
+    assert 2 == write(lower, token(3), writes[0][1]).value
