@@ -24,6 +24,7 @@ from raftcache.statemachine.model.limits import (
     CEILINGS,
     all_fit,
 )
+from raftcache.statemachine.model.result_codec import encode_cached_result, encode_revisions
 from raftcache.statemachine.model.results import is_plain
 from raftcache.statemachine.model.slots import SLOT_COUNT, slots_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
@@ -134,7 +135,8 @@ class EntryApplier:
     def lookups(self, command: Command | PutRun) -> list[bytes] | None:
         """Returns `Operation.lookups` of `command`, or None if they depend on pages that it has now requested."""
         if isinstance(command, PutRun):
-            return record_keys_of(command.keys[:LOOKUPS_AT_ONCE], command.namespace)
+            first = record_keys_of(command.keys[:LOOKUPS_AT_ONCE], command.namespace)
+            return first + self._keys.idempotency.lookups(command.tokens)
         try:
             command.operation.check(CEILINGS, internal=True)
             found: list[bytes] = self._keys.records.read_cached(partial(command.operation.lookups, self._keys))
@@ -142,7 +144,7 @@ class EntryApplier:
             return []
         except NotCached:
             return None
-        return found if command.idempotency is None else found + self._keys.idempotency.lookups(command.idempotency)
+        return found if command.idempotency is None else found + self._keys.idempotency.lookups([command.idempotency])
 
     def _is_sample_cold(self, command: Command | PutRun) -> bool:
         """Returns whether `command` reads many records in one step, and a sample of them is not cached. It may be the
@@ -208,7 +210,7 @@ class EntryApplier:
             result = self._executor.execute(command, index, position, self.namespaces_epoch)
             has_moved = isinstance(result, Failure) and result.reason == NamespaceChanged.reason
             if is_owner and not has_moved and self._is_final(result):
-                keys.idempotency.store_result(token, result, keys.clock_ms)
+                keys.idempotency.store_results([token], [encode_cached_result(result)], keys.clock_ms)
         return result
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
@@ -390,28 +392,34 @@ class EntryApplier:
         """
         table, keys, count = self._keys, run.keys, len(run.keys)
         slots = slots_in(run.namespace, keys)
-        session = self._admit_run(run, slots, index, position)
-        if session is None:
+        stamp, is_new = run.stamp, False
+        session: ShardSession | None = None
+        if self._accepts_all(run, slots):
+            if stamp is None:
+                is_new = table.idempotency.admit_run(run.tokens, table.clock_ms)
+            else:
+                session = self._sessions.admit_run(stamp, count, index, position)
+        if session is None and not is_new:
             singles: list[Result] = []
             yield from self.apply(run.commands(), index, position, singles)
             results.extend(singles)
             return
         revision = table.revision
         yield from self._put_all(run, slots, 0, count)
-        self._sessions.cache_run_replies(session, run.stamp.sequence, revision, count)
+        if session is not None and stamp is not None:
+            self._sessions.cache_run_replies(session, stamp.sequence, revision, count)
+        else:
+            table.idempotency.store_results(run.tokens, encode_revisions(revision + 1, count), table.clock_ms)
+        table.work_bytes += table.idempotency.take_read_bytes()
         results.append(PutManyResult(table.revision, count))
 
-    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> ShardSession | None:
-        """Checks that all puts of `run` can be applied in bulk. If so, it records their sequence numbers in their
-        session, and returns the session. It returns None and changes nothing if any put might be refused or is a retry.
-        """
+    def _accepts_all(self, run: PutRun, slots: list[Slot]) -> bool:
+        """Returns whether the shard would accept each put of `run` if it is no retry."""
         owned = self._keys.owned
         if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
-            return None
+            return False
         if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
-            return None
+            return False
         if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
-            return None
-        if not self._keys.has_quota_for_all(run.keys, run.values, run.namespace):
-            return None
-        return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
+            return False
+        return self._keys.has_quota_for_all(run.keys, run.values, run.namespace)

@@ -21,7 +21,7 @@ All integers are big-endian. The codec of results is in `model/result_codec.py`,
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct
 from struct import error as struct_error
 from typing import Final
@@ -29,7 +29,7 @@ from typing import Final
 from raftcache.dataclass_format import DataclassFormat
 from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Slot
-from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken
+from raftcache.statemachine.idempotency.records import PREVIOUS_AT, TOKEN_BYTES, IdempotencyToken
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in
@@ -77,8 +77,10 @@ _NO_STAMP: Final = (-1, 0, 0, 0)
 _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
 _IDEMPOTENT: Final = 0x20
-_NUMBERED: Final = 0x01
-"""The flag of a `PutMany` whose puts are separate commands, numbered consecutively from its session stamp."""
+_RUN: Final = 0x01
+"""The flag of a `PutMany` whose puts are separate commands. They are numbered consecutively from its session stamp.
+Or the first has its token, and its key holds the part of each later token that differs.
+"""
 
 _HEAD: Final = Struct(">BBhII")
 _STAMP: Final = Struct(">QQQI")
@@ -95,7 +97,8 @@ _OPERATION: Final[DataclassFormat[Operation]] = DataclassFormat("an operation", 
 
 @dataclass(slots=True)
 class PutRun:
-    """Adjacent unconditional puts in a log entry that have consecutive sequence numbers of one client session.
+    """Adjacent unconditional puts in a log entry that have consecutive sequence numbers of one client session, or
+    that each have an idempotency key.
 
     They are separate commands, but applying them together takes half the CPU time.
     """
@@ -104,8 +107,8 @@ class PutRun:
     values: list[bytes]
     slots: list[Slot]
     """The slot of each key as the log entry states it. The list is empty if the entry states no slots."""
-    stamp: SessionStamp
-    """The session stamp of the first put. Each later put has the next sequence number."""
+    stamp: SessionStamp | None
+    """The session stamp of the first put, or None if they have `tokens`. Each later put has the next sequence number."""
     by_column: bool = False
     """Whether the log stores these puts as one `PutMany` command, with a column of keys and a column of values, instead
     of as separate commands.
@@ -113,21 +116,24 @@ class PutRun:
     ttl_ms: int = 0
     namespace: int = 0
     """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""
+    tokens: list[IdempotencyToken] = field(default_factory=list)
+    """The token of each put, which requires `by_column`. They pass `can_share_run`."""
 
     def commands(self) -> list[Command]:
-        """Returns the puts as separate commands, each with its own slot and sequence number."""
+        """Returns the puts as separate commands, each with its own slot, and its sequence number or token."""
         stamp, slots = self.stamp, self.slots or slots_in(self.namespace, self.keys)
         return [
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
                 slot,
-                SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked, stamp.user),
+                stamp and SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked, stamp.user),
+                self.tokens[position] if self.tokens else None,
             )
             for position, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
         ]
 
 
-def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
+def put_run_of(puts: PutMany, first: SessionStamp | None) -> PutRun:
     """Returns `puts` as a `PutRun` whose first put has the stamp `first`."""
     return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
@@ -154,7 +160,10 @@ def encode_batch(
             if isinstance(command, PutRun):
                 if command.by_column:
                     puts = PutMany(command.keys, command.values, command.ttl_ms, command.namespace)
-                    _encode_packed(parts, Command(puts, SHARD_WIDE, command.stamp), _PACKED | _NUMBERED)
+                    whole = Command(puts, SHARD_WIDE, command.stamp, command.tokens[0] if command.tokens else None)
+                    _encode_packed(
+                        parts, whole, _PACKED | _RUN, b"".join([each[:PREVIOUS_AT] for each in command.tokens[1:]])
+                    )
                 else:
                     count += len(command.keys) - 1
                     _encode_run(parts, command)
@@ -192,7 +201,7 @@ def _is_simple(put: Put) -> bool:
     return not (put.conditions or put.return_previous or put.lease) and put.ttl_kind is TtlKind.FIXED
 
 
-def _encode_packed(parts: list[bytes], command: Command, flags: int) -> None:
+def _encode_packed(parts: list[bytes], command: Command, flags: int, key: bytes = b"") -> None:
     """Appends `command` to `parts` in the general encoding, which serves all commands but plain puts."""
     body, stamp = encode_operation(command.operation), command.stamp
     tag = TAG_BY_OPERATION[type(command.operation)]
@@ -201,11 +210,12 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int) -> None:
         flags, identity = flags | _IDEMPOTENT, command.idempotency
     elif stamp is not None:
         flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
-    parts += (_head(tag, flags, command.slot, 0, len(body)), identity, body)
+    parts += (_head(tag, flags, command.slot, len(key), len(body)), identity, key, body)
 
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
     """Appends each put of `run` to `parts` as a separate command."""
+    assert run.stamp is not None, "puts with tokens are stored by column"
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
     user = run.stamp.user
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
@@ -242,7 +252,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
             at += 12
             token: IdempotencyToken | None = None
             if flags & (_IDEMPOTENT | _STAMPED) == _IDEMPOTENT:
-                token, flags, at = IdempotencyToken(data[at : at + TOKEN_BYTES]), flags ^ _IDEMPOTENT, at + TOKEN_BYTES
+                token, flags, at = data[at : at + TOKEN_BYTES], flags ^ _IDEMPOTENT, at + TOKEN_BYTES
             if tag == _PUT and not flags & ~_STAMPED:
                 value_at = at + key_bytes
                 if not flags:
@@ -275,12 +285,13 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if flags & _STAMPED:
                     own_stamp = SessionStamp(*_stamp_from(data, at))
                     at += 28
+                key, at = data[at : at + key_bytes], at + key_bytes
                 operation = decode_operation(data[at : at + value_bytes])
-                if key_bytes or tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
+                if tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
                     )
-                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags))
+                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags, key))
                 at += value_bytes
                 last = _NO_STAMP
     except (struct_error, IndexError) as error:
@@ -290,18 +301,23 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     return proposed_ms, commands
 
 
-def _as_flagged(command: Command, flags: int) -> Command | PutRun:
-    """Applies a header's `flags` to the decoded `command`. A `PutMany` with the flag `_NUMBERED` becomes a `PutRun`, in
-    which each put has its own sequence number. Any other command is returned unchanged.
+def _as_flagged(command: Command, flags: int, key: bytes) -> Command | PutRun:
+    """Applies a header's `flags` to the decoded `command`. A `PutMany` with the flag `_RUN` becomes a `PutRun`, in
+    which each put has its own sequence number or token. Any other command is returned unchanged.
 
     Raises: `MalformedBytes` if the flags are invalid for this command.
     """
-    operation, stamp = command.operation, command.stamp
+    operation, stamp, token = command.operation, command.stamp, command.idempotency
     options = flags & ~_STAMPED
-    if options == _PACKED:
+    if options == _PACKED and not key:
         return command
-    if options == _PACKED | _NUMBERED and type(operation) is PutMany and stamp and command.slot == SHARD_WIDE:
-        return put_run_of(operation, stamp)
+    if options == _PACKED | _RUN and type(operation) is PutMany and command.slot == SHARD_WIDE:
+        if stamp and not key:
+            return put_run_of(operation, stamp)
+        if token and len(key) == (len(operation.keys) - 1) * PREVIOUS_AT:
+            run, shared = put_run_of(operation, None), token[PREVIOUS_AT:]
+            run.tokens = [token] + [key[at : at + PREVIOUS_AT] + shared for at in range(0, len(key), PREVIOUS_AT)]
+            return run
     raise MalformedBytes(f"a {type(operation).__name__} for slot {command.slot} cannot have the flags {flags:#x}")
 
 

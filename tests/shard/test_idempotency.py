@@ -26,10 +26,29 @@ def increment(nodes: InProcessCluster, node: InProcessNode, key: int, **options:
 
 
 def test_one_key_at_all_nodes_at_once(nodes: InProcessCluster) -> None:
-    """Plain puts, which a leader otherwise merges, get one revision."""
+    """The leader merges the puts, and they get one revision."""
     attempts = [nodes.put(node, b"k", idempotency=token(1), run=False) for node in [*nodes, *nodes]]
     nodes.run()
     assert [1] * 6 == [each.result.revision for each in attempts]
+
+
+def test_only_puts_that_are_alike_are_merged(nodes: InProcessCluster) -> None:
+    """Each keeps its own TTL, options and limits."""
+    puts = [
+        (Put(b"a", b""), token(1)),
+        (Put(b"b", b"", ttl_ms=5000), token(2)),
+        (Put(b"c", b"", ttl_ms=5000), token(3)),
+    ]
+    puts += [(Put(b"d", b"", ttl_ms=5000), token(4, idempotency_bytes_max=1)), (Put(b"e", b""), token(5))]
+    puts += [(Put(b"e", b"", return_previous=True), token(6)), (Put(b"f", b""), token(7))]
+    asked = [nodes.ask(nodes[1], put, idempotency=key, run=False) for put, key in puts]
+    nodes.run()
+    entries = [nodes.get(nodes[1], key).result.entry for key in (b"a", b"b", b"c", b"d")]
+    assert [0, 5000, 5000, None] == [entry and entry.ttl_ms for entry in entries]
+    assert (1, 3) == (
+        asked[5].result.previous.version,
+        nodes.ask(nodes[2], puts[2][0], idempotency=token(3)).result.revision,
+    )
 
 
 def test_a_leader_that_is_cut_off_lets_the_client_retry_elsewhere(nodes: InProcessCluster) -> None:

@@ -7,6 +7,8 @@ import re
 from hashlib import sha256
 from typing import Final
 
+from xxhash import xxh3_128_digest
+
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.server.handlers import GrpcCall
@@ -42,7 +44,7 @@ class IdempotentCall:
         """
         if write.stamp is not None:
             raise _invalid("a write has both a session stamp and an idempotency-key: send only one of them")
-        key_hash: bytes = sha256(b"%b %d" % (self._key, position) if position else self._key).digest()[:KEY_HASH_BYTES]
+        key_hash: bytes = xxh3_128_digest(self._key + b" %d" % position if position else self._key)[:KEY_HASH_BYTES]
         user = self._gateway.authorizer.permissions(self.call.peer.login, self.call.method).user_id
         write.idempotency = make_token(user, key_hash, self._request_hash, self._gateway.limits, previous)
         return key_hash

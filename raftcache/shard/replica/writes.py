@@ -35,6 +35,7 @@ from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
+from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -283,7 +284,7 @@ class PendingWrites:
                     _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
                 if request.stamp is not None and type(operation) is PutMany:
                     commands.append(put_run_of(operation, request.stamp))
-                else:
+                elif request.idempotency is None or not _join_run(commands, operation, request.idempotency):
                     commands.append(Command(operation, request.slot, request.stamp, request.idempotency))
             elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
                 puts.keys.append(operation.key)
@@ -424,6 +425,30 @@ class PendingWrites:
         self._reclaim_set_aside()
         self._queue.clear()
         self._proposed.clear()
+
+
+def _join_run(commands: list[Command | PutRun], put: Operation, token: IdempotencyToken) -> bool:
+    """Merges a plain put with `token` into the last of `commands` if that is alike, and returns whether it did."""
+    if not commands or type(put) is not Put or not put.is_plain():
+        return False
+    last = commands[-1]
+    if isinstance(last, PutRun):
+        run = last
+    elif type(first := last.operation) is Put and first.is_plain() and last.idempotency is not None:
+        run = PutRun([first.key], [first.value], [], None, True, first.ttl_ms, first.namespace, [last.idempotency])
+    else:
+        return False
+    if (
+        not (run.tokens and can_share_run(run.tokens[0], token))
+        or run.ttl_ms != put.ttl_ms
+        or run.namespace != put.namespace
+    ):
+        return False
+    run.keys.append(put.key)
+    run.values.append(put.value)
+    run.tokens.append(token)
+    commands[-1] = run
+    return True
 
 
 def _close_sessions(

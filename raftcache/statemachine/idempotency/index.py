@@ -1,38 +1,60 @@
 """The index of a shard's idempotency keys. It says which segments may hold a key, so that a new key reads no record.
 
-It takes about 20 bytes of memory for each key, however large the results are.
+It takes about 30 bytes of memory for each key, however large the results are.
 """
 
+from array import array
 from bisect import bisect_left, insort
-from struct import Struct
 from typing import Final
 
 from raftcache.statemachine.idempotency.records import HEAD_BYTES, HEADS_AT, KEY_ID_BYTES, segment_hash, u32_at
-from raftcache.statemachine.indexes.packed_keys import untracked
 
 NEVER_MS: Final = 1 << 61
-BUCKETS: Final = 1 << 14
-"""The number of hash buckets. With a million keys, each has 60 items."""
-_FINGERPRINT: Final = Struct(">I").pack
-_ITEM_BYTES: Final = 13
-"""The size of a bucket's item: the fingerprint of a key id, and the record key of its segment."""
+PARTITIONS: Final = 256
+"""The number of hash tables. With five million keys, rebuilding one takes about 5 ms."""
+_NUMBER_BITS: Final = 28
+_NUMBER_MASK: Final = (1 << _NUMBER_BITS) - 1
+_HASH_MASK: Final = (PARTITIONS << 32) - 1
 
 
 class IndexedSegment:
     """What the index knows of one segment."""
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, number: int) -> None:
+        self.key = key
+        self.number = number
+        """The segment's name in this replica's hash tables. It is never 0."""
         self.expiry_ms: int = int.from_bytes(key[1:])
         self.count = 0
         self.hash = 0
         self.bytes_by_user: dict[int, int] = {}
 
 
+class _Partition:
+    """A hash table with linear probing, in one array, so that a key costs one cache miss and no allocation. An item is
+    the 32-bit fingerprint of a key id and the number of its segment, or 0 if its place is free.
+    """
+
+    def __init__(self, items: list[int]) -> None:
+        self.capacity = 16 + 3 * len(items)
+        self.items = array("Q", bytes(8 * self.capacity))
+        self.count = 0
+        for item in items:
+            self.add(item)
+
+    def add(self, item: int) -> None:
+        at = (item >> _NUMBER_BITS) % self.capacity
+        while self.items[at]:
+            at = (at + 1) % self.capacity
+        self.items[at] = item
+        self.count += 1
+
+
 class IdempotencyIndex:
     """Maps key ids to segments, and counts the bytes of each user.
 
-    Python's salted `hash` gives bucket and fingerprint, so that no client can make them collide. No result depends on
-    them. The items of a removed segment are dropped when their bucket next grows.
+    Python's salted `hash` gives partition and fingerprint, so that no client can make them collide. No result depends on
+    them. The items of a removed segment are dropped when their partition is next rebuilt.
     """
 
     def __init__(self) -> None:
@@ -45,52 +67,57 @@ class IdempotencyIndex:
         self.hash = 0
         self.used_bytes = 0
         self.bytes_by_user: dict[int, int] = {}
-        self._buckets: list[bytes] = []
+        self._partitions: list[_Partition] = []
+        self._by_number: dict[int, IndexedSegment] = {}
+        self._last_number = 0
 
-    def candidates(self, key_id: bytes) -> list[bytes]:
-        """Returns the record keys of the segments that probably hold `key_id`. No other segment does."""
-        found: list[bytes] = []
-        if self._buckets:
-            hashed = hash(key_id)
-            bucket, fingerprint = self._buckets[hashed & (BUCKETS - 1)], _FINGERPRINT(hashed >> 16 & 0xFFFF_FFFF)
-            at = bucket.find(fingerprint)
-            while at >= 0:
-                if (key := bucket[at + 4 : at + _ITEM_BYTES]) in self.segments:
-                    found.append(key)
-                at = bucket.find(fingerprint, at + 1)
+    def candidates(self, key_id: bytes) -> list[IndexedSegment]:
+        """Returns the segments that probably hold `key_id`. No other segment does."""
+        found: list[IndexedSegment] = []
+        if self._partitions:
+            hashed = hash(key_id) & _HASH_MASK
+            partition, fingerprint = self._partitions[hashed % PARTITIONS], hashed // PARTITIONS
+            at = fingerprint % partition.capacity
+            while item := partition.items[at]:
+                if item >> _NUMBER_BITS == fingerprint and item & _NUMBER_MASK in self._by_number:
+                    found.append(self._by_number[item & _NUMBER_MASK])
+                at = (at + 1) % partition.capacity
         return found
 
     def update(self, key: bytes, record: bytes) -> None:
         """Indexes a segment that is new or has grown. Its `record` needs no bodies."""
         segment = self.segments.get(key)
         if segment is None:
-            segment = self.segments[key] = IndexedSegment(key)
+            number = self._last_number = self._last_number % _NUMBER_MASK + 1
+            segment = self.segments[key] = self._by_number[number] = IndexedSegment(key, number)
             insort(self.order, key)
             self.expiry_ms = min(self.expiry_ms, segment.expiry_ms)
-            self._buckets = self._buckets or untracked([b""] * BUCKETS)
-        for position in range(segment.count, record[1]):
-            at = HEADS_AT + position * HEAD_BYTES
-            self._add_item(record[at : at + KEY_ID_BYTES], key)
-            user, size = u32_at(record, at), u32_at(record, at + KEY_ID_BYTES)
-            segment.bytes_by_user[user] = segment.bytes_by_user.get(user, 0) + size
-            self.bytes_by_user[user] = self.bytes_by_user.get(user, 0) + size
-            self.used_bytes += size
+            self._partitions = self._partitions or [_Partition([]) for _ in range(PARTITIONS)]
+        size, end = 0, HEADS_AT + record[1] * HEAD_BYTES
+        for at in range(HEADS_AT + segment.count * HEAD_BYTES, end, HEAD_BYTES):
+            self._add_item(record[at : at + KEY_ID_BYTES], segment.number)
+            user, size = u32_at(record, at), size + u32_at(record, at + KEY_ID_BYTES)
+            if at + HEAD_BYTES == end or u32_at(record, at + HEAD_BYTES) != user:
+                segment.bytes_by_user[user] = segment.bytes_by_user.get(user, 0) + size
+                self.bytes_by_user[user] = self.bytes_by_user.get(user, 0) + size
+                self.used_bytes, size = self.used_bytes + size, 0
         self.hash ^= segment.hash
         segment.count, segment.hash = record[1], segment_hash(record)
         self.hash ^= segment.hash
 
-    def _add_item(self, key_id: bytes, key: bytes) -> None:
-        hashed = hash(key_id)
-        bucket, live_at = self._buckets[hashed & (BUCKETS - 1)], 0
-        while live_at < len(bucket) and bucket[live_at + 4 : live_at + _ITEM_BYTES] not in self.segments:
-            live_at += _ITEM_BYTES
-        item: bytes = _FINGERPRINT(hashed >> 16 & 0xFFFF_FFFF) + key
-        self._buckets[hashed & (BUCKETS - 1)] = (bucket[live_at:] if live_at else bucket) + item
+    def _add_item(self, key_id: bytes, number: int) -> None:
+        hashed = hash(key_id) & _HASH_MASK
+        partition = self._partitions[hashed % PARTITIONS]
+        partition.add(hashed // PARTITIONS << _NUMBER_BITS | number)
+        if 3 * partition.count > 2 * partition.capacity:
+            live = [item for item in partition.items if item and item & _NUMBER_MASK in self._by_number]
+            self._partitions[hashed % PARTITIONS] = _Partition(live)
 
     def remove(self, key: bytes) -> None:
         """Forgets the segment with this record key."""
         segment = self.segments.pop(key)
         del self.order[bisect_left(self.order, key)]
+        del self._by_number[segment.number]
         self.hash ^= segment.hash
         for user, size in segment.bytes_by_user.items():
             self.used_bytes -= size
@@ -100,4 +127,4 @@ class IdempotencyIndex:
         if self.order:
             self.expiry_ms = self.segments[self.order[0]].expiry_ms
         else:
-            self.expiry_ms, self._buckets = NEVER_MS, []
+            self.expiry_ms, self._partitions = NEVER_MS, []

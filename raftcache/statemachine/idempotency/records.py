@@ -10,13 +10,13 @@ write would double the cost of a put.
 """
 
 from struct import Struct
-from typing import Final, NewType
+from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import UserId
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_IDEMPOTENCY, seal
 
-IdempotencyToken = NewType("IdempotencyToken", bytes)
+IdempotencyToken = bytes
 """A write's idempotency key as it travels to the log: `key id | request hash | previous key hash | LIMITS`."""
 
 USER_BYTES: Final = 4
@@ -41,8 +41,9 @@ EMPTY_SEGMENT: Final = b"\1\0" + bytes(HASH_BYTES)
 SEGMENT_BYTES: Final = 4_000
 """The size from which a segment takes no more results. With small ones, it then fills one page of the store."""
 
-_U32: Final = Struct(">I").pack
-_BEGINNINGS: Final = [bytes((EMPTY_SEGMENT[0], count)) for count in range(256)]
+_pack_token: Final = Struct(f">I{KEY_HASH_BYTES}s{REQUEST_HASH_BYTES}s{KEY_HASH_BYTES}s{LIMITS.format[1:]}").pack
+_pack_beginning: Final = Struct("BB").pack
+_pack_head: Final = Struct(f">{KEY_ID_BYTES}sI").pack
 
 
 def make_token(
@@ -50,8 +51,17 @@ def make_token(
 ) -> IdempotencyToken:
     """Returns a write's token. `previous` is the key hash of a write that must be applied before it."""
     # A split sends a segment in one frame, which has room for `batch_bytes_max`.
-    packed = LIMITS.pack(limits.idempotency_ttl_ms, limits.idempotency_bytes_max, limits.batch_bytes_max)
-    return IdempotencyToken(b"".join([_U32(user), key_hash, request_hash, previous, packed]))
+    ttl_ms, bytes_max, result_bytes_max = (
+        limits.idempotency_ttl_ms,
+        limits.idempotency_bytes_max,
+        limits.batch_bytes_max,
+    )
+    return _pack_token(user, key_hash, request_hash, previous, ttl_ms, bytes_max, result_bytes_max)
+
+
+def can_share_run(first: IdempotencyToken, other: IdempotencyToken) -> bool:
+    """Returns whether two tokens have the same limits and the same previous write, so that the log stores those once."""
+    return first[PREVIOUS_AT:] == other[PREVIOUS_AT:]
 
 
 def segment_key(expiry_ms: int) -> bytes:
@@ -59,12 +69,19 @@ def segment_key(expiry_ms: int) -> bytes:
     return TABLE_IDEMPOTENCY + expiry_ms.to_bytes(8)
 
 
-def with_body(key: bytes, segment: bytes, key_id: bytes, body: bytes) -> bytes:
-    """Returns the record `segment`, which is stored under `key`, with one more write."""
-    count = segment[1]
+def with_results(key: bytes, segment: bytes, tokens: list[IdempotencyToken], results: list[bytes], lo: int) -> bytes:
+    """Returns the record `segment`, which is stored under `key`, with as many of the writes from `lo` on as it takes."""
+    count, size = segment[1], len(segment)
     bodies_at = HEADS_AT + count * HEAD_BYTES
-    heads, bodies = segment[HEADS_AT:bodies_at], segment[bodies_at:-HASH_BYTES]
-    return seal(key, b"".join([_BEGINNINGS[count + 1], heads, key_id, _U32(HEAD_BYTES + len(body)), bodies, body]))
+    heads, bodies = [b"", segment[HEADS_AT:bodies_at]], [segment[bodies_at:-HASH_BYTES]]
+    while lo < len(tokens) and size < SEGMENT_BYTES:
+        write_bytes = HEAD_BYTES + REQUEST_HASH_BYTES + len(results[lo])
+        heads.append(_pack_head(tokens[lo], write_bytes))
+        bodies.append(tokens[lo][KEY_ID_BYTES:PREVIOUS_AT])
+        bodies.append(results[lo])
+        lo, count, size = lo + 1, count + 1, size + write_bytes
+    heads[0] = _pack_beginning(segment[0], count)
+    return seal(key, b"".join(heads + bodies))
 
 
 def body_of(segment: bytes, key_id: bytes) -> bytes | None:

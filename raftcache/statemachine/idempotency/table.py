@@ -27,13 +27,15 @@ from raftcache.statemachine.idempotency.records import (
     segment_hash,
     segment_key,
     u32_at,
-    with_body,
+    with_results,
 )
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import damaged_record_error, is_sealed
-from raftcache.statemachine.model.result_codec import decode_cached_result, encode_cached_result
+from raftcache.statemachine.model.result_codec import decode_cached_result
 from raftcache.statemachine.model.results import Failure, Result
 
+PUT_BYTES: Final = 43
+"""The bytes that the table stores for a plain put."""
 EXPIRED_PER_ENTRY: Final = 128
 """The most segments that one log entry removes. That takes about a millisecond."""
 TTL_SLACK_DIVISOR: Final = 32
@@ -68,21 +70,32 @@ class IdempotencyTable:
     def admit(self, token: IdempotencyToken, now_ms: int) -> Result | None:
         """Returns None if the write is to be executed, and otherwise its stored result or a refusal. Raises: `Corruption`."""
         result = self.stored_result(token, now_ms)
-        if result is not None:
-            return result
+        return self._refusal(token, now_ms, 0) if result is None else result
+
+    def admit_run(self, tokens: list[IdempotencyToken], now_ms: int) -> bool:
+        """Returns whether `admit` would accept each of these plain puts in turn. Their tokens must pass `can_share_run`."""
+        key_ids, user = [token[:KEY_ID_BYTES] for token in tokens], -1
+        for position, key_id in enumerate(key_ids):
+            if self._find(key_id, now_ms) is not None:
+                return False
+            if u32_at(key_id, 0) != user:
+                user = u32_at(key_id, 0)
+                if self._refusal(tokens[position], now_ms, len(tokens) * PUT_BYTES) is not None:
+                    return False
+        return len(set(key_ids)) == len(key_ids)
+
+    def _refusal(self, token: IdempotencyToken, now_ms: int, added_bytes: int) -> Failure | None:
+        """Returns why a new key is refused after its user has stored `added_bytes` more, or None."""
         index, previous = self.index, token[PREVIOUS_AT:LIMITS_AT]
         bytes_max: int = LIMITS.unpack_from(token, LIMITS_AT)[1]
-        if index.bytes_by_user.get(u32_at(token, 0), 0) >= bytes_max - index.used_bytes:
+        if index.bytes_by_user.get(u32_at(token, 0), 0) + added_bytes >= bytes_max - index.used_bytes - added_bytes:
             return Failure(
                 Overloaded.reason,
                 f"the results of this user's recent writes with an idempotency-key fill the user's part of {bytes_max} "
                 "bytes in this shard: retry when older ones have expired, or raise limits.idempotency_bytes_max",
             )
-        return (
-            _OUT_OF_ORDER
-            if previous != NO_PREVIOUS and self._find(token[:USER_BYTES] + previous, now_ms) is None
-            else None
-        )
+        is_early = previous != NO_PREVIOUS and self._find(token[:USER_BYTES] + previous, now_ms) is None
+        return _OUT_OF_ORDER if is_early else None
 
     def stored_result(self, token: IdempotencyToken, now_ms: int) -> Result | None:
         """Returns the reply to a write whose key is known, or None if it is new. Raises: `Corruption`."""
@@ -93,24 +106,30 @@ class IdempotencyTable:
             return _KEY_REUSED
         return decode_cached_result(body[REQUEST_HASH_BYTES:]) if len(body) > REQUEST_HASH_BYTES else _RESULT_DROPPED
 
-    def store_result(self, token: IdempotencyToken, result: Result, now_ms: int) -> None:
-        """Stores the result of a write that `admit` has accepted. Raises: `Corruption`."""
-        limits: tuple[int, int, int] = LIMITS.unpack_from(token, LIMITS_AT)
-        (ttl_ms, _, result_bytes_max), index = limits, self.index
-        key = index.order[-1] if index.order else b""
-        last_expiry_ms = index.segments[key].expiry_ms if key else 0
-        segment = self._read(key) if last_expiry_ms >= now_ms + max(1, ttl_ms) else None
-        if segment is None or len(segment) >= SEGMENT_BYTES:
-            expiry_ms = max(last_expiry_ms + 1, now_ms + ttl_ms + ttl_ms // TTL_SLACK_DIVISOR)
-            key, segment = segment_key(expiry_ms), EMPTY_SEGMENT
-        encoded = encode_cached_result(result)
-        body = token[KEY_ID_BYTES:PREVIOUS_AT] + (encoded if len(encoded) <= result_bytes_max else b"")
-        self.write_segment(key, with_body(key, segment, token[:KEY_ID_BYTES], body))
+    def store_results(self, tokens: list[IdempotencyToken], results: list[bytes], now_ms: int) -> None:
+        """Stores the encoded results of writes that `admit` or `admit_run` has accepted. Raises: `Corruption`."""
+        limits: tuple[int, int, int] = LIMITS.unpack_from(tokens[0], LIMITS_AT)
+        (ttl_ms, _, result_bytes_max), index, stored = limits, self.index, 0
+        encoded = [each if len(each) <= result_bytes_max else b"" for each in results]
+        while stored < len(tokens):
+            key = index.order[-1] if index.order else b""
+            last_expiry_ms = index.segments[key].expiry_ms if key else 0
+            segment = self._read(key) if last_expiry_ms >= now_ms + max(1, ttl_ms) else None
+            if segment is None or len(segment) >= SEGMENT_BYTES:
+                expiry_ms = max(last_expiry_ms + 1, now_ms + ttl_ms + ttl_ms // TTL_SLACK_DIVISOR)
+                key, segment = segment_key(expiry_ms), EMPTY_SEGMENT
+            grown = with_results(key, segment, tokens, encoded, stored)
+            self.write_segment(key, grown)
+            stored += grown[1] - segment[1]
 
-    def lookups(self, token: IdempotencyToken) -> list[bytes]:
-        """Returns the keys of the records that `admit` and `store_result` may read."""
-        index, previous_id = self.index, token[:USER_BYTES] + token[PREVIOUS_AT:LIMITS_AT]
-        return index.candidates(token[:KEY_ID_BYTES]) + index.candidates(previous_id) + index.order[-1:]
+    def lookups(self, tokens: list[IdempotencyToken]) -> list[bytes]:
+        """Returns the keys of the records that admitting these writes and storing their results may read."""
+        if not tokens:
+            return []
+        key_ids = [token[:KEY_ID_BYTES] for token in tokens] + [
+            tokens[0][:USER_BYTES] + tokens[0][PREVIOUS_AT:LIMITS_AT]
+        ]
+        return [segment.key for key_id in key_ids for segment in self.index.candidates(key_id)] + self.index.order[-1:]
 
     def remove_expired(self, now_ms: int) -> None:
         """Removes up to `EXPIRED_PER_ENTRY` expired segments."""
@@ -132,9 +151,9 @@ class IdempotencyTable:
 
     def _find(self, key_id: bytes, now_ms: int) -> bytes | None:
         """Returns the body that is stored for `key_id`, or None if there is none or it has expired."""
-        for key in self.index.candidates(key_id):
-            if self.index.segments[key].expiry_ms > now_ms:
-                if (body := body_of(self._read(key), key_id)) is not None:
+        for segment in self.index.candidates(key_id):
+            if segment.expiry_ms > now_ms:
+                if (body := body_of(self._read(segment.key), key_id)) is not None:
                     return body
         return None
 

@@ -47,6 +47,12 @@ def encode_cached_result(result: Result) -> bytes:
     return encode_outcome(Failure(result.reason, "") if isinstance(result, Failure) else result)
 
 
+def encode_revisions(first: int, count: int) -> list[bytes]:
+    """Is `encode_cached_result` for plain writes with consecutive revisions."""
+    pack = _PLAIN.pack
+    return [pack(revision) for revision in range(first, first + count)]
+
+
 def decode_cached_result(data: bytes) -> Result:
     """Returns the result for a retry, from what `encode_cached_result` wrote. Raises: `MalformedBytes`."""
     result = decode_result(data)

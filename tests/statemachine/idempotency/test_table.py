@@ -7,15 +7,16 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.codec import decode_batch, encode_batch
+from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.records import IdempotencyToken
+from raftcache.statemachine.idempotency.table import PUT_BYTES
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import Command, Delete, Increment, Operation, Put, Scan
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import verify
-from tests.framework.statemachine.shard import Shard, slot_for, token
+from tests.framework.statemachine.shard import Shard, commands_in, slot_for, token
 from tests.framework.statemachine.split import split_machine
 
 TTL_MS = 300_000
@@ -118,6 +119,33 @@ def test_keys_last_for_their_ttl_whenever_a_replica_restarts() -> None:
     shard.run(at_ms=now_ms + 2100)
     index = shard.machine.table.idempotency.index
     assert ([], 0, {}, 0) == (list(shard.records.scan(b"W", None)), index.used_bytes, index.bytes_by_user, index.hash)
+
+
+@pytest.mark.parametrize("bytes_max", [40_000, 1 << 20])
+def test_a_run_of_puts_has_the_effect_of_single_ones(bytes_max: int) -> None:
+    """The runs have two users, and some have a retry or a duplicate, or fill the table."""
+    merged, single = Shard(), Shard()
+    for keys in (range(1, 250), [250, 3], [251, 251], range(300, 900), [900, 901]):
+        tokens = [token(key, user=key % 5 // 4, request=key, idempotency_bytes_max=bytes_max) for key in keys]
+        run = PutRun([b"%d" % key for key in keys], [b"v"] * len(keys), [], None, True, 50, 0, tokens)
+        data = encode_batch([run], proposed_ms=0)
+        assert tokens == [command.idempotency for command in commands_in(data)]
+        assert len(merged.apply(data)) == 1 or keys[0] > 1
+        single.apply(encode_batch(run.commands(), proposed_ms=0))
+        assert list(single.records.scan(b"", None)) == list(merged.records.scan(b"", None))
+        one, other = [each.machine.table.idempotency.index for each in (single, merged)]
+        assert (one.bytes_by_user, PUT_BYTES * single.machine.revision) == (other.bytes_by_user, other.used_bytes)
+
+
+def test_the_index_finds_every_key_and_stops_growing() -> None:
+    """Its hash tables are rebuilt many times while keys come and expire."""
+    table, first = Shard().machine.table.idempotency, token(0, idempotency_ttl_ms=100)
+    for step in range(12):
+        tokens = [key.to_bytes(14) + first[14:] for key in range(step * 2000, step * 2000 + 2000)]
+        table.store_results(tokens, [b""] * len(tokens), step * 200)
+        table.remove_expired(step * 200)
+        assert all(table.index.candidates(each[:14]) for each in tokens)
+    assert sum(partition.count for partition in table.index._partitions) < 12_000
 
 
 def test_the_verification_indexes_the_keys() -> None:
