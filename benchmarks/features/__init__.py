@@ -7,6 +7,7 @@
 - `client_cache`: how fast reads from a client's own memory are, and what writers pay.
 - `cores`: the gain from several node processes on each host.
 - `hit_ratios`: the hit ratios of the eviction policies.
+- `idempotency_keys`: what an idempotency key adds to a put.
 - `key_memory`: the memory that a key takes, with and without a TTL and an eviction policy.
 - `idle_shards`: the cost of many idle shards.
 """

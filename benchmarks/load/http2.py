@@ -16,6 +16,7 @@ RFC 9113; the gRPC mapping is grpc's `doc/PROTOCOL-HTTP2.md`.
 
 import functools
 import itertools
+import random
 import struct
 from collections import deque
 from collections.abc import Iterator
@@ -62,11 +63,16 @@ class Connection:
     out.
     """
 
-    def __init__(self, authority: str, path: str, *, deadlines: bool = True, authorization: str = "") -> None:
+    def __init__(
+        self, authority: str, path: str, *, deadlines: bool = True, authorization: str = "", keyed: bool = False
+    ) -> None:
         """Creates a connection that calls the method `path`. Without `deadlines`, its unary calls have none.
-        `authorization` is the value of that header in its unary calls, or "" for no such header.
+        `authorization` is the value of that header in its unary calls, or "" for no such header. If `keyed`, each has
+        a new idempotency key.
         """
-        self._unary_blocks = unary_blocks(authority, path, deadlines=deadlines, authorization=authorization)
+        self._unary_blocks = unary_blocks(
+            authority, path, deadlines=deadlines, authorization=authorization, keyed=keyed
+        )
         self._stream_block = stream_block(authority, path)
         self._next_stream = 1
         self._buffer = b""
@@ -257,7 +263,9 @@ class Connection:
         self._send_blocked()
 
 
-def unary_blocks(authority: str, path: str, *, deadlines: bool = True, authorization: str = "") -> Iterator[bytes]:
+def unary_blocks(
+    authority: str, path: str, *, deadlines: bool = True, authorization: str = "", keyed: bool = False
+) -> Iterator[bytes]:
     """Yields the header blocks of the unary calls on one connection, without end. They must be sent in this order.
 
     They are encoded as grpc-go does it: every header is Huffman-coded and added to the server's HPACK table, even
@@ -265,6 +273,8 @@ def unary_blocks(authority: str, path: str, *, deadlines: bool = True, authoriza
     call, and after about 70 calls those headers are evicted and sent again.
     """
     fields = _request_fields(authority, path) + ([("authorization", authorization)] if authorization else [])
+    if keyed:
+        return _blocks_with_keys(tuple(fields))
     if deadlines:
         # The first block refers to no earlier one, so the sequence may begin again.
         return itertools.cycle(_blocks_with_deadlines(tuple(fields)))
@@ -286,6 +296,25 @@ def _blocks_with_deadlines(fields: tuple[tuple[str, str], ...]) -> list[bytes]:
     encoder = hpack.Encoder()
     timeouts_us = range(TIMEOUT_US - DISTINCT_TIMEOUTS, TIMEOUT_US)
     return [encoder.encode([*fields, ("grpc-timeout", f"{timeout_us}u")]) for timeout_us in timeouts_us]
+
+
+def _blocks_with_keys(fields: tuple[tuple[str, str], ...]) -> Iterator[bytes]:
+    """Yields header blocks with a deadline and a random `idempotency-key` of 36 characters, which is a UUID's length."""
+    beginnings, groups = _keyed_block_parts(fields)
+    return (beginning + b"".join(random.choices(groups, k=9)) for beginning in itertools.cycle(beginnings))
+
+
+@functools.cache
+def _keyed_block_parts(fields: tuple[tuple[str, str], ...]) -> tuple[list[bytes], list[bytes]]:
+    """Returns header blocks that lack the value of their key, and groups of four Huffman-coded characters to complete them."""
+    alphabet, encoder = "3456789bdf-", hpack.Encoder()  # Each of these characters has a code of six bits.
+    beginnings = []
+    for timeout_us in range(TIMEOUT_US - DISTINCT_TIMEOUTS, TIMEOUT_US):
+        key = "".join(random.choices(alphabet, k=36))
+        beginnings.append(encoder.encode([*fields, ("grpc-timeout", f"{timeout_us}u"), ("idempotency-key", key)])[:-27])
+    return beginnings, [
+        encoder.huffman_coder.encode(bytes(each)) for each in itertools.product(alphabet.encode(), repeat=4)
+    ]
 
 
 def _request_fields(authority: str, path: str) -> list[tuple[str, str]]:

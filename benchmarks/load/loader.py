@@ -65,8 +65,9 @@ class Target(asyncio.Protocol):
         *,
         deadlines: bool = True,
         authorization: str = "",
+        keyed: bool = False,
     ):
-        self.core = Connection(authority, path, deadlines=deadlines, authorization=authorization)
+        self.core = Connection(authority, path, deadlines=deadlines, authorization=authorization, keyed=keyed)
         self.started_ns: dict[int, int] = {}
         """When each open stream was sent."""
         self._on_events = on_events
@@ -272,13 +273,16 @@ async def connected(
     *,
     deadlines: bool = True,
     authorization: str = "",
+    keyed: bool = False,
 ) -> LoadResult:
     """Runs a load on one connection to each address. Without `deadlines`, its unary calls have none."""
     loop = asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as stack:
         for address in addresses:
             host, _, port = address.rpartition(":")
-            target = Target(address, path, load.on_events, deadlines=deadlines, authorization=authorization)
+            target = Target(
+                address, path, load.on_events, deadlines=deadlines, authorization=authorization, keyed=keyed
+            )
             await loop.create_connection(lambda target=target: target, host, int(port))  # type: ignore[misc]
             stack.push_async_callback(_close, target)
             load.targets.append(target)
@@ -317,14 +321,18 @@ def run_unary(
     keep_responses: int = 0,
     deadlines: bool = True,
     authorization: str = "",
+    keyed: bool = False,
 ) -> LoadResult:
     """A closed loop of unary requests for `seconds`, and then until the last of them is answered. Each has a deadline
-    of its own, unless `deadlines` is false, and the header `authorization` if that is given.
+    of its own, unless `deadlines` is false, and the header `authorization` if that is given. If `keyed`, it has a new
+    idempotency key.
     """
 
     async def run() -> LoadResult:
         load = UnaryLoad(requests, outstanding, keep_responses=keep_responses)
-        return await connected(load, addresses, path, seconds, deadlines=deadlines, authorization=authorization)
+        return await connected(
+            load, addresses, path, seconds, deadlines=deadlines, authorization=authorization, keyed=keyed
+        )
 
     return measured(run())
 

@@ -326,6 +326,7 @@ def unary(
     writes: bool = False,
     addresses: Sequence[str] = (),
     deadlines: bool = True,
+    keyed: bool = False,
 ) -> Measurement:
     """Runs a closed loop of unary requests, and returns its checked measurement. It is also recorded, unless `load` is
     empty.
@@ -341,6 +342,7 @@ def unary(
             outstanding=outstanding,
             seconds=seconds or plan.seconds,
             deadlines=deadlines,
+            keyed=keyed,
             keep_responses=RESPONSES_KEPT,
         )
         take(measurement, result, operations)
