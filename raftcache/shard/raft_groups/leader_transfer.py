@@ -137,7 +137,7 @@ class LeaderTransfers:
         the target, or `NO_REPLICA` if there is none.
 
         Voters that already failed to take over in this term are chosen last, even after those on drained nodes, because
-        writes wait during each attempt. A voter that is about to be removed is avoided too.
+        writes wait during each attempt. A voter that is about to be removed, or still applies its log, is avoided too.
 
         Raises: `PreconditionFailed` if `to` cannot lead.
         """
@@ -148,6 +148,7 @@ class LeaderTransfers:
                     -attempts.get(peer, 0),
                     self._stays_in_group(replica, peer),
                     not self._is_drained(self._registry.node_of(peer)),
+                    not any(peer in there.replaying for there in self._health_monitor.peers.values()),
                     progress.match,
                     -peer,
                 )
@@ -429,6 +430,7 @@ class LeaderTransfers:
             self._latency.report(),
             not space_guard.write_refusal,
             not space_guard.refuses_deletes,
+            tuple(each.replica_id for each in self._registry.active.values() if each.is_replaying),
         )
 
 

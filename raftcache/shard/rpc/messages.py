@@ -94,6 +94,8 @@ class PeerHealth(Struct, frozen=True):
     """Whether the node has enough free disk space and memory for writes."""
     accepts_deletes: bool = True
     """Whether the node has enough free space at least for deletes."""
+    replaying: tuple[ReplicaId, ...] = ()
+    """The node's replicas that are still applying their logs."""
 
 
 PEER_HEALTH: Final = Rpc(7, ReplicaId, PeerHealth, timeout_ms=2000)

@@ -214,3 +214,21 @@ def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
     node.engine.log.latency._mean_ns = 100 * SLOW_NS
     nodes.tick(10)
     assert saves + 1 == node.engine.wal.durable()[1]
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("replaying", "current"), [(2, 3), (3, 2)])
+def test_a_draining_leader_avoids_a_follower_that_still_applies_its_log(
+    monkeypatch: pytest.MonkeyPatch, replaying: int, current: int
+) -> None:
+    """Its log is complete, but as leader it would serve nothing for seconds."""
+    nodes = InProcessCluster()
+    nodes.make_leader(nodes[1])
+    slow = nodes[replaying].replica()
+    monkeypatch.setattr(type(slow), "is_replaying", property(lambda replica: replica is slow))
+    for _ in range(12):
+        nodes.put(nodes[1], b"k")
+        nodes.tick()
+    nodes[1].engine.leader_transfers.drain()
+    nodes.run()
+    assert nodes[current].leads()
