@@ -16,6 +16,7 @@ from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     HAS_LIFETIME,
     TABLE_DATA,
+    TABLE_IDEMPOTENCY,
     damaged_record_error,
     expiry_of,
     lease_of,
@@ -39,7 +40,7 @@ class LiveStateCheck:
         has given up.
         """
         self._table = table
-        self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
+        self._keys_left = 2 * (table.hashes.record_count() + len(table.idempotency.index.order)) + STEP_RECORDS
         self._cursor = TABLE_DATA
 
     def request_pages(self) -> bool:
@@ -56,6 +57,7 @@ class LiveStateCheck:
         table = self._table
         begin, end = self._cursor, b""
         keys: list[bytes] = []
+        others: list[tuple[bytes, bytes]] = []
         count = size = 0
         for key, record in table.records.scan(begin, None):
             unseal(key, record)
@@ -73,13 +75,16 @@ class LiveStateCheck:
                 keys.append(key)
                 if record[1] & HAS_LIFETIME:
                     self._check_indexed(key, record)
+            else:
+                others.append((key, record))
         if end == begin:
             raise Corruption("a scan of the live state leads in a circle")
         table.fingerprints.check_range(begin, end or KEYS_END, keys)
+        table.idempotency.check_range(begin, end or b"\xff", others)
         if not end:
             self._check_totals()
             self.is_complete = True
-        self._keys_left -= len(keys)
+        self._keys_left -= len(keys) + sum(key.startswith(TABLE_IDEMPOTENCY) for key, _ in others)
         self.done = not end or self._keys_left < 0
         self._cursor = end
         return count, size

@@ -13,7 +13,6 @@ from raftcache.statemachine.model.layout import (
     TABLE_IDEMPOTENCY,
     slot_of_record,
     table_end,
-    unseal,
     verify_record,
 )
 from raftcache.statemachine.operations.internal.split import OpenShard
@@ -54,7 +53,9 @@ class SplitCopyBatch:
         for record_key in changed:
             self._tracker.on_copied(record_key)
             record = self._table.records.get(record_key)
-            if record is None and record_key.startswith(TABLE_DATA):
+            if record_key.startswith(TABLE_IDEMPOTENCY):
+                self._table.idempotency.check_range(record_key, record_key + b"\0", [(record_key, record or b"")])
+            elif record is None:
                 self._table.fingerprints.check_absent(record_key)
             self._add(record_key, record or b"")
         return before - self._tracker.changed_bytes
@@ -69,32 +70,31 @@ class SplitCopyBatch:
         require_cached(
             self._table.request_scan(self._tracker.cursor, end, 2 + bytes_max // RECORD_COST_BYTES, 2 * bytes_max)
         )
-        keys: list[bytes] = []
+        found: list[tuple[bytes, bytes]] = []
         size = 0
         for record_key, record in self._table.records.scan(self._tracker.cursor, end):
-            if size + len(keys) * RECORD_COST_BYTES >= bytes_max:
+            if size + len(found) * RECORD_COST_BYTES >= bytes_max:
                 end = record_key
                 break
             self._add(record_key, record)
-            keys.append(record_key)
+            found.append((record_key, record))
             size += len(record_key) + len(record)
-        self._table.fingerprints.check_range(self._tracker.cursor, end, keys)
+        self._table.fingerprints.check_range(self._tracker.cursor, end, [key for key, _ in found])
+        self._table.idempotency.check_range(self._tracker.cursor, end, found)
         if end == table_end(TABLE_DATA):
             end = TABLE_IDEMPOTENCY if self._table.idempotency.index.segments else table_end(TABLE_IDEMPOTENCY)
         self._tracker.cursor = end
-        return len(keys), size
+        return len(found), size
 
     def _add(self, record_key: bytes, record: bytes) -> None:
         """Adds a record to the part for the child that owns its slot, and a segment of idempotency keys to both. A
-        non-empty record is verified first.
+        key's record is verified first.
         """
         parts = list(self.parts)
         if record_key.startswith(TABLE_DATA):
             parts = [parts[slot_of_record(record_key) >= self._at]]
             if record:
                 verify_record(record_key, record)
-        elif record:
-            unseal(record_key, record)
         for part in parts:
             part.record_keys.append(record_key)
             part.records.append(record)

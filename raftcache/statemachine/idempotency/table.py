@@ -7,10 +7,11 @@ Rules of this file:
 - Keys belong to the shard and not to a slot. Both children of a split get all of them.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
+from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.records import (
     EMPTY_SEGMENT,
@@ -30,7 +31,7 @@ from raftcache.statemachine.idempotency.records import (
     with_results,
 )
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.model.layout import damaged_record_error, is_sealed
+from raftcache.statemachine.model.layout import TABLE_IDEMPOTENCY, is_sealed
 from raftcache.statemachine.model.result_codec import decode_cached_result
 from raftcache.statemachine.model.results import Failure, Result
 
@@ -149,6 +150,21 @@ class IdempotencyTable:
         self._records.set(key, record)
         self._on_written(key, size, is_new)
 
+    def check_range(self, lo: bytes, hi: bytes, found: list[tuple[bytes, bytes]]) -> None:
+        """Confirms that `found`, the records of a scan of `[lo, hi)`, has exactly the current segments of that range.
+
+        Raises: `Corruption`.
+        """
+        index = self.index
+        keys = index.order[bisect_left(index.order, lo) : bisect_left(index.order, hi)]
+        stored = [
+            (key, segment_hash(record))
+            for key, record in found
+            if key.startswith(TABLE_IDEMPOTENCY) and is_sealed(key, record)
+        ]
+        if stored != [(key, index.segments[key].hash) for key in keys]:
+            raise Corruption("a segment of idempotency keys is missing, surplus, damaged or outdated")
+
     def _find(self, key_id: bytes, now_ms: int) -> bytes | None:
         """Returns the body that is stored for `key_id`, or None if there is none or it has expired."""
         for segment in self.index.candidates(key_id):
@@ -162,7 +178,6 @@ class IdempotencyTable:
         record = self._records.active.get(key)
         if record is None:
             record = self._records.get(key) or b""
-            if not is_sealed(key, record) or segment_hash(record) != self.index.segments[key].hash:
-                raise damaged_record_error(key, record, "is missing, damaged or outdated")
+            self.check_range(key, key + b"\0", [(key, record)])
         self._read_bytes += len(record)
         return record

@@ -12,12 +12,13 @@ from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import PUT_BYTES
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import Command, Delete, Increment, Operation, Put, Scan
+from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import verify
 from tests.framework.statemachine.shard import Shard, commands_in, slot_for, token
-from tests.framework.statemachine.split import split_machine
+from tests.framework.statemachine.split import copy_commands, split_machine
 
 TTL_MS = 300_000
 INCREMENT = Increment(b"n")
@@ -160,12 +161,13 @@ def test_the_verification_indexes_the_keys() -> None:
 
 @pytest.mark.parametrize("damage", ["flipped", "outdated", "missing"])
 def test_a_damaged_segment_stops_the_replica(damage: str) -> None:
-    """The verification, a start and a retry all notice it."""
+    """The verification, a start, the scrub, a split and a retry all notice it."""
     shard = Shard()
     write(shard, token(1))
     ((key, outdated),) = shard.records.scan(b"W", None)
     write(shard, token(2))
     records = shard.records
+    LiveStateCheck(shard.machine.table).step()
     current = records.get(key)
     records.delete(key)
     if damage != "missing":
@@ -173,6 +175,10 @@ def test_a_damaged_segment_stops_the_replica(damage: str) -> None:
     assert not verify(records).ok
     with pytest.raises(Corruption):
         StateMachine(records, shard.limits)
+    with pytest.raises(Corruption):
+        LiveStateCheck(shard.machine.table).step()
+    with pytest.raises(Corruption):
+        copy_commands(shard.machine, 8192)
     with pytest.raises(Corruption):
         write(shard, token(2))
 
