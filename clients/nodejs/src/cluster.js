@@ -1,0 +1,151 @@
+// Sends requests to the healthy nodes in turn, and retries them. All attempts of a write have the same bytes and the same
+// idempotency key, so the cluster applies it once.
+
+import { randomInt, randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Metadata } from "@grpc/grpc-js";
+
+import { Endpoint } from "./endpoint.js";
+import { cancelled, closed, isTransient, RaftCacheError } from "./errors.js";
+import { checkRequest, decode, encode, methods } from "./messages.js";
+import { parseUrl } from "./url.js";
+
+/** Nodes keep an idempotency key for five minutes. The rest is a margin for delayed attempts. */
+const WRITE_MS_MAX = 120_000;
+const BACKOFF_MS_MAX = 500;
+/** The highest value of the nodes' `limits.batch_reply_bytes_max`. */
+const REPLY_BYTES_MAX = 2 ** 30;
+const READS = ["Get", "TimeToLive", "Scan", "RandomKey", "GetLease", "ObserveLock", "ShardMap"];
+/** These writes are safe to repeat without a key. So leases can be renewed even if the table of keys is full. */
+const IDEMPOTENT_WRITES = ["KeepAlive", "DeleteRange"];
+
+/** Returns a function that gives the milliseconds since now. The wall clock counts the time of a suspended machine too. */
+export function stopwatch() {
+  const [monotonic, wall] = [performance.now(), Date.now()];
+  return () => Math.max(performance.now() - monotonic, Date.now() - wall);
+}
+
+/** Waits for `ms`, or until `signal` is aborted. */
+export const pause = (ms, signal) => sleep(Math.max(ms, 0), undefined, { signal }).catch(() => {});
+
+export class Cluster {
+  #url;
+  #authorization;
+  #endpoints;
+  #turn = randomInt(2 ** 16);
+  /** The abort controllers of the calls in progress. */
+  #calls = new Set();
+  #isClosed = false;
+
+  constructor(url, { timeoutMs = 30_000, attemptTimeoutMs = 2_000, ...unknown }) {
+    if (!(timeoutMs > 0 && attemptTimeoutMs > 0) || Object.keys(unknown).length > 0) {
+      throw new RaftCacheError("CONFIG", "the options are timeoutMs and attemptTimeoutMs, and must be positive");
+    }
+    this.#url = parseUrl(url);
+    this.#authorization = this.#url.readAuthorization();
+    this.#endpoints = this.#url.addresses.map((address) => new Endpoint(address, this.#url.tls));
+    Object.assign(this, { namespace: this.#url.namespace, timeoutMs, attemptTimeoutMs });
+  }
+
+  async call(method, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs, ...request }) {
+    checkRequest(methods[method] && !methods[method].requestStream, `${method} is not a unary method of KvService`);
+    if (methods[method].resolvedRequestType.fields.namespace) request.namespace ??= this.namespace;
+    const data = encode(method, request);
+    const isWrite = !READS.includes(method);
+    const key = isWrite && !IDEMPOTENT_WRITES.includes(method) && randomUUID();
+    const attempt = (endpoint, options) => {
+      if (key) options.metadata.set("idempotency-key", key);
+      // Scans keep the default, which bounds their pages.
+      if (method !== "Scan") options.metadata.set("raftcache-reply-bytes-max", String(REPLY_BYTES_MAX));
+      return endpoint.unary(`/raftcache.v1.KvService/${method}`, data, options);
+    };
+    if (key) timeoutMs = Math.min(timeoutMs, WRITE_MS_MAX);
+    return decode(method, await this.retry(attempt, { signal, timeoutMs, attemptTimeoutMs, isWrite }));
+  }
+
+  /** Calls `attempt(endpoint, {metadata, timeoutMs, signal})` until it succeeds, fails for good, or the time is over. */
+  async retry(attempt, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs = this.attemptTimeoutMs, isWrite }) {
+    checkRequest(timeoutMs > 0, "timeoutMs must be positive");
+    const elapsed = stopwatch();
+    const controller = new AbortController();
+    const abort = () => controller.abort();
+    signal?.addEventListener("abort", abort);
+    this.#calls.add(controller);
+    let unknownAttempts = 0;
+    let lastError;
+    try {
+      for (let backoffMs = 10; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)) {
+        if (signal?.aborted) throw cancelled(signal);
+        if (this.#isClosed) throw closed();
+        const startMs = elapsed();
+        if (startMs >= timeoutMs) throw this.#timedOut(timeoutMs, lastError, unknownAttempts > 0);
+        const authorization = this.#authorization;
+        const metadata = new Metadata();
+        if (authorization) metadata.set("authorization", authorization);
+        if (unknownAttempts > 0) metadata.set("grpc-previous-rpc-attempts", String(unknownAttempts));
+        const options = { metadata, timeoutMs: Math.min(attemptTimeoutMs, timeoutMs - startMs), signal: controller.signal };
+        const endpoint = this.#pick();
+        try {
+          if (endpoint) return await attempt(endpoint, options);
+        } catch (error) {
+          if (isWrite && !error.definite) unknownAttempts += 1;
+          if (controller.signal.aborted) continue;
+          if (!isTransient(error) && !this.#hasNewSecret(error, authorization)) throw error;
+          // A caller's short timeout says nothing about the node.
+          if (error.reason === "UNAVAILABLE" && elapsed() < 0.9 * timeoutMs) endpoint.markDown(error);
+          // The request may just need longer, for example for a large value.
+          if (elapsed() - startMs > 0.9 * attemptTimeoutMs) attemptTimeoutMs = Math.min(1.5 * attemptTimeoutMs, WRITE_MS_MAX);
+          lastError = error;
+        }
+        await pause(Math.min((backoffMs * (1 + Math.random())) / 2, timeoutMs - elapsed()), controller.signal);
+      }
+    } catch (error) {
+      // A new call would have a new idempotency key, so the caller must not simply repeat a write that may be applied.
+      throw Object.assign(error, unknownAttempts > 0 ? { definite: false, retryable: false } : { definite: true });
+    } finally {
+      signal?.removeEventListener("abort", abort);
+      this.#calls.delete(controller);
+    }
+  }
+
+  /** Returns the next of the healthiest endpoints, or undefined if all are down. */
+  #pick() {
+    for (const endpoint of this.#endpoints) endpoint.maybeCheck();
+    for (const state of ["serving", "not serving"]) {
+      const candidates = this.#endpoints.filter((endpoint) => endpoint.state === state);
+      if (candidates.length > 0) return candidates[this.#turn++ % candidates.length];
+    }
+    // grpc-js reports a failed TLS handshake only as text.
+    if (this.#endpoints.every(({ problem }) => /certificate|SSL routines/.test(problem))) {
+      throw new RaftCacheError("UNAUTHENTICATED", `TLS failed; check the URL's ca, cert and key: ${this.#problems()}`);
+    }
+  }
+
+  /** Returns whether `error` refuses the header `refused`, and the secret's file has another secret by now. */
+  #hasNewSecret(error, refused) {
+    if (error.reason !== "UNAUTHENTICATED") return false;
+    try {
+      this.#authorization = this.#url.readAuthorization();
+    } catch {
+      // The file is being replaced, or was a pipe. The last secret stays in use.
+    }
+    return this.#authorization !== refused;
+  }
+
+  #problems() {
+    return [...new Set(this.#endpoints.map(({ problem }) => problem))].join("; ");
+  }
+
+  #timedOut(timeoutMs, cause, isUnknown) {
+    const reason = isUnknown ? "OUTCOME_UNKNOWN" : (cause?.reason ?? "UNAVAILABLE");
+    const problem = cause?.message ?? `no node is reachable; check the URL's hosts, ports and TLS: ${this.#problems()}`;
+    return new RaftCacheError(reason, `gave up after ${timeoutMs} ms: ${problem}`, { retryable: true, cause });
+  }
+
+  close() {
+    this.#isClosed = true;
+    for (const controller of this.#calls) controller.abort();
+    for (const endpoint of this.#endpoints) endpoint.close();
+  }
+}

@@ -1,0 +1,93 @@
+// The channel to one address of the URL, and the health of the node there.
+//
+// grpc-js does not check health by itself. The checks here run only while the client is used, so an idle client sends
+// nothing and does not keep its process alive.
+
+import { isIP } from "node:net";
+import { checkServerIdentity } from "node:tls";
+
+import { Client, credentials, Metadata } from "@grpc/grpc-js";
+
+import { fromGrpc } from "./errors.js";
+
+const CHECK_INTERVAL_MS = 250;
+const CHECK_TIMEOUT_MS = 2_000;
+/** A serialised `grpc.health.v1.HealthCheckResponse` with the status SERVING. */
+const SERVING = Buffer.from([8, 1]);
+const CHANNEL_OPTIONS = {
+  // A host name may stand for several nodes.
+  "grpc.service_config": JSON.stringify({ loadBalancingConfig: [{ round_robin: {} }] }),
+  "grpc.service_config_disable_resolution": 1,
+  "grpc.dns_min_time_between_resolutions_ms": 1_000,
+  "grpc.initial_reconnect_backoff_ms": 100,
+  "grpc.max_reconnect_backoff_ms": 1_000,
+  // Nodes allow a ping every 5 s.
+  "grpc.keepalive_time_ms": 10_000,
+  "grpc.keepalive_timeout_ms": 5_000,
+  // The client must see every attempt, to know whether a write may have been applied.
+  "grpc.enable_retries": 0,
+  "grpc.enable_http_proxy": 0,
+  "grpc.max_receive_message_length": -1,
+  "grpc.use_local_subchannel_pool": 1,
+};
+
+const unchanged = (data) => data;
+
+export class Endpoint {
+  /** It is "serving", "not serving" or "down". Only a health check ends the state "down". */
+  state = "down";
+  /** Why the node was last found to be down. */
+  problem = "no response";
+  #checkAt = 0;
+  #closing = new AbortController();
+  #stub;
+
+  constructor(address, tls) {
+    const host = address.replace(/^\[|\]?:\d+$/g, "");
+    const verify = { checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate) };
+    const security = tls ? credentials.createFromSecureContext(tls, verify) : credentials.createInsecure();
+    // TLS forbids an IP address as the server name. The certificate is still verified against `host`.
+    const serverName = tls && isIP(host) && { "grpc.ssl_target_name_override": "raftcache" };
+    this.#stub = new Client(`dns:${address}`, security, { ...CHANNEL_OPTIONS, ...serverName });
+  }
+
+  async maybeCheck() {
+    if (performance.now() < this.#checkAt) return;
+    this.#checkAt = Infinity;
+    try {
+      const options = { metadata: new Metadata(), timeoutMs: CHECK_TIMEOUT_MS, signal: this.#closing.signal };
+      const response = await this.unary("/grpc.health.v1.Health/Check", Buffer.alloc(0), options);
+      this.state = SERVING.equals(response) ? "serving" : "not serving";
+    } catch (error) {
+      this.markDown(error);
+    }
+    this.#checkAt = performance.now() + CHECK_INTERVAL_MS;
+  }
+
+  markDown(error) {
+    this.state = "down";
+    this.problem = error.message;
+  }
+
+  unary(path, request, { metadata, timeoutMs, signal }) {
+    return new Promise((resolve, reject) => {
+      const options = { deadline: Date.now() + Math.ceil(timeoutMs) };
+      const cancel = () => call.cancel();
+      const call = this.#stub.makeUnaryRequest(path, unchanged, unchanged, request, metadata, options, (error, response) => {
+        signal.removeEventListener("abort", cancel);
+        if (error) reject(fromGrpc(error));
+        else resolve(response);
+      });
+      signal.addEventListener("abort", cancel);
+    });
+  }
+
+  stream(path, metadata) {
+    return this.#stub.makeBidiStreamRequest(path, unchanged, unchanged, metadata);
+  }
+
+  close() {
+    this.#closing.abort();
+    this.#stub.close();
+  }
+}

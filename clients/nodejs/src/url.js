@@ -1,0 +1,109 @@
+// Parses `raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...]`, as the Python client does.
+//
+// An error quotes no part of the URL, because a typo can move the password into any of them.
+
+import { readFileSync } from "node:fs";
+import { homedir } from "node:os";
+import { unescape } from "node:querystring";
+import { createSecureContext } from "node:tls";
+
+import { RaftCacheError } from "./errors.js";
+
+const TLS_FILES = ["ca", "cert", "key"];
+const PARAMETERS = ["tls", ...TLS_FILES, "password_file", "token_file", "allow_plaintext", "cache_prefix"];
+const URL_PARTS = /^(?:([^:/?#]*)(?::([^/?#]*))?@)?([^/?#@]*)(?:\/([^?#@]*))?(?:\?([^#@]*))?$/;
+const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\]):/i;
+
+/** Returns the `addresses`, the `namespace`, the `tls` context if any, and a function that reads the credentials. */
+export function parseUrl(url) {
+  check(typeof url === "string", "must be a string, such as raftcache://127.0.0.1:7400");
+  const text = url.trim().replace(/(^|,)raftcache:\/\//g, "$1");
+  check(!/^[\w+.-]*:\/\//.test(text), "must begin with raftcache://");
+  check(URL_PARTS.test(text), "has a / ? # or @ in a user, password or parameter that is not percent-encoded");
+  const [, user = "", secret = "", hosts, path = "", query = ""] = URL_PARTS.exec(text);
+  const addresses = hosts.split(",").map((host) => host.trim()).filter(Boolean).map(withPort);
+  check(addresses.length > 0, "names no host");
+  const namespace = unescape(path).replace(/\/$/, "");
+  check(/^[\w.-]*$/.test(namespace), "must have the name of one namespace as its path");
+  const parameters = parseQuery(query);
+  const tls = tlsContext(parameters);
+  const mayBeSent = flag(parameters, "allow_plaintext") || tls || addresses.every((each) => LOOPBACK.test(each));
+  check(
+    mayBeSent || !(user || secret || parameters.token_file),
+    "would send a secret to another machine unencrypted: add tls=true or ca=FILE, or else allow_plaintext=true",
+  );
+  return { addresses, namespace, tls, readAuthorization: () => authorization(octets(user), octets(secret), parameters) };
+}
+
+function check(condition, problem) {
+  if (!condition) throw new RaftCacheError("CONFIG", `the URL ${problem}`);
+}
+
+function withPort(endpoint) {
+  const [, host, port = 7400] = /^([\w.-]+|\[[\w:.%]+\])(?::(\d+))?$/.exec(endpoint) ?? [];
+  check(host && port > 0 && port < 65536, "has an endpoint that is not host:port; put an IPv6 address in brackets");
+  return `${host}:${port}`;
+}
+
+function parseQuery(query) {
+  const parameters = {};
+  for (const pair of query.split("&").filter(Boolean)) {
+    const [name, value] = pair.split(/=(.*)/s);
+    check(PARAMETERS.includes(name), `has an unknown parameter; known are ${PARAMETERS.join(", ")}`);
+    check(value && !parameters[name], `must give ${name} once, with a value`);
+    parameters[name] = unescape(value);
+  }
+  return parameters;
+}
+
+function flag(parameters, name) {
+  if (!parameters[name]) return undefined;
+  const isTrue = /^(true|1|yes|on)$/i.test(parameters[name]);
+  check(isTrue || /^(false|0|no|off)$/i.test(parameters[name]), `must give ${name} as true or false`);
+  return isTrue;
+}
+
+/** Percent-decodes `text` into one character per byte, because a password need not be UTF-8. */
+function octets(text) {
+  const decode = (_, hex) => String.fromCharCode(parseInt(hex, 16));
+  return Buffer.from(text).toString("latin1").replace(/%([\da-f]{2})/gi, decode);
+}
+
+function readFile(parameters, name) {
+  if (!parameters[name]) return undefined;
+  let content;
+  try {
+    content = readFileSync(parameters[name].replace(/^~(?=\/)/, homedir), "latin1").replace(/[\r\n]+$/, "");
+  } catch (error) {
+    check(false, `has a ${name} that cannot be read: ${error.code}`);
+  }
+  check(content, `has a ${name} that is empty`);
+  return content;
+}
+
+function tlsContext(parameters) {
+  const hasFiles = TLS_FILES.some((name) => parameters[name]);
+  if (!(flag(parameters, "tls") ?? hasFiles)) return check(!hasFiles, "has tls=false, and also names TLS files");
+  check(!parameters.cert === !parameters.key, "must give cert and key together");
+  const [ca, cert, key] = TLS_FILES.map((name) => readFile(parameters, name));
+  try {
+    return createSecureContext({ ca, cert, key });
+  } catch (error) {
+    check(false, `names unusable TLS files: ${error.code}`);
+  }
+}
+
+/** Returns the value of the `authorization` header, or undefined without credentials. */
+function authorization(user, secret, parameters) {
+  if (user.startsWith("rct_") && !secret) [user, secret] = ["", user];
+  const password = (user && secret) || readFile(parameters, "password_file");
+  const token = ((!user && secret) || readFile(parameters, "token_file"))?.trim();
+  if (token !== undefined) {
+    check(!password, "must give a password or a token, not both");
+    check(/^[ -~]+$/.test(token), "has a token that is not printable ASCII");
+    return `Bearer ${token}`;
+  }
+  check(!user === !password, "must give a user and a password together");
+  check(!user.includes(":"), "has a colon in the name of the user");
+  return password && `Basic ${btoa(`${user}:${password}`)}`;
+}
