@@ -9,11 +9,16 @@ import { Metadata } from "@grpc/grpc-js";
 import { Endpoint } from "./endpoint.js";
 import { cancelled, closed, isTransient, RaftCacheError } from "./errors.js";
 import { checkRequest, decode, encode, methods } from "./messages.js";
+import { Semaphore } from "./semaphore.js";
 import { parseUrl } from "./url.js";
 
 /** Nodes keep an idempotency key for five minutes. The rest is a margin for delayed attempts. */
 const WRITE_MS_MAX = 120_000;
 const BACKOFF_MS_MAX = 500;
+/** Further attempts wait in the client. Otherwise a burst of calls would make all of them time out, again and again. */
+const IN_FLIGHT_MAX = 256;
+/** These bypass that limit: a renewal must not wait, and a wait for a lock must not hold up other calls. */
+const UNLIMITED = ["KeepAlive", "RevokeLease", "ObserveLock"];
 /** The highest value of the nodes' `limits.batch_reply_bytes_max`. */
 const REPLY_BYTES_MAX = 2 ** 30;
 const READS = ["Get", "TimeToLive", "Scan", "RandomKey", "GetLease", "ObserveLock", "ShardMap"];
@@ -36,6 +41,7 @@ export class Cluster {
   #turn = randomInt(2 ** 16);
   /** The abort controllers of the calls in progress. */
   #calls = new Set();
+  #inFlight = new Semaphore(IN_FLIGHT_MAX);
   #isClosed = false;
 
   constructor(url, { timeoutMs = 30_000, attemptTimeoutMs = 2_000, ...unknown }) {
@@ -61,11 +67,12 @@ export class Cluster {
       return endpoint.unary(`/raftcache.v1.KvService/${method}`, data, options);
     };
     if (key) timeoutMs = Math.min(timeoutMs, WRITE_MS_MAX);
-    return decode(method, await this.retry(attempt, { signal, timeoutMs, attemptTimeoutMs, isWrite }));
+    const isLimited = !UNLIMITED.includes(method);
+    return decode(method, await this.retry(attempt, { signal, timeoutMs, attemptTimeoutMs, isWrite, isLimited }));
   }
 
   /** Calls `attempt(endpoint, {metadata, timeoutMs, signal})` until it succeeds, fails for good, or the time is over. */
-  async retry(attempt, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs = this.attemptTimeoutMs, isWrite }) {
+  async retry(attempt, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs = this.attemptTimeoutMs, isWrite, isLimited }) {
     checkRequest(timeoutMs > 0, "timeoutMs must be positive");
     const elapsed = stopwatch();
     const controller = new AbortController();
@@ -78,25 +85,30 @@ export class Cluster {
       for (let backoffMs = 10; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)) {
         if (signal?.aborted) throw cancelled(signal);
         if (this.#isClosed) throw closed();
+        if (elapsed() >= timeoutMs) throw this.#timedOut(timeoutMs, lastError, unknownAttempts > 0);
+        const waitMs = Math.min(timeoutMs - elapsed(), WRITE_MS_MAX);
+        if (isLimited && !(await this.#inFlight.acquire(waitMs, controller.signal))) continue;
         const startMs = elapsed();
-        if (startMs >= timeoutMs) throw this.#timedOut(timeoutMs, lastError, unknownAttempts > 0);
         const authorization = this.#authorization;
         const metadata = new Metadata();
         if (authorization) metadata.set("authorization", authorization);
         if (unknownAttempts > 0) metadata.set("grpc-previous-rpc-attempts", String(unknownAttempts));
         const options = { metadata, timeoutMs: Math.min(attemptTimeoutMs, timeoutMs - startMs), signal: controller.signal };
-        const endpoint = this.#pick();
+        let endpoint;
         try {
+          if (controller.signal.aborted || startMs >= timeoutMs) continue;
+          endpoint = this.#pick();
           if (endpoint) return await attempt(endpoint, options);
         } catch (error) {
           if (isWrite && !error.definite) unknownAttempts += 1;
           if (controller.signal.aborted) continue;
           if (!isTransient(error) && !this.#hasNewSecret(error, authorization)) throw error;
-          // A caller's short timeout says nothing about the node.
-          if (error.reason === "UNAVAILABLE" && elapsed() < 0.9 * timeoutMs) endpoint.markDown(error);
+          if (error.reason === "UNAVAILABLE") endpoint.suspect();
           // The request may just need longer, for example for a large value.
           if (elapsed() - startMs > 0.9 * attemptTimeoutMs) attemptTimeoutMs = Math.min(1.5 * attemptTimeoutMs, WRITE_MS_MAX);
           lastError = error;
+        } finally {
+          if (isLimited) this.#inFlight.release();
         }
         await pause(Math.min((backoffMs * (1 + Math.random())) / 2, timeoutMs - elapsed()), controller.signal);
       }
@@ -112,7 +124,7 @@ export class Cluster {
   /** Returns the next of the healthiest endpoints, or undefined if all are down. */
   #pick() {
     for (const endpoint of this.#endpoints) endpoint.maybeCheck();
-    for (const state of ["serving", "not serving"]) {
+    for (const state of ["serving", "suspect", "not serving"]) {
       const candidates = this.#endpoints.filter((endpoint) => endpoint.state === state);
       if (candidates.length > 0) return candidates[this.#turn++ % candidates.length];
     }
@@ -139,8 +151,10 @@ export class Cluster {
 
   #timedOut(timeoutMs, cause, isUnknown) {
     const reason = isUnknown ? "OUTCOME_UNKNOWN" : (cause?.reason ?? "UNAVAILABLE");
-    const problem = cause?.message ?? `no node is reachable; check the URL's hosts, ports and TLS: ${this.#problems()}`;
-    return new RaftCacheError(reason, `gave up after ${timeoutMs} ms: ${problem}`, { retryable: true, cause });
+    const unsent = this.#endpoints.every(({ state }) => state === "down")
+      ? `no node is reachable; check the URL's hosts, ports and TLS: ${this.#problems()}`
+      : "the call was still waiting to be sent";
+    return new RaftCacheError(reason, `gave up after ${timeoutMs} ms: ${cause?.message ?? unsent}`, { retryable: true, cause });
   }
 
   close() {

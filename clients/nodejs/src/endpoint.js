@@ -8,10 +8,12 @@ import { checkServerIdentity } from "node:tls";
 
 import { Client, credentials, Metadata } from "@grpc/grpc-js";
 
-import { fromGrpc } from "./errors.js";
+import { closed, fromGrpc } from "./errors.js";
 
 const CHECK_INTERVAL_MS = 250;
 const CHECK_TIMEOUT_MS = 2_000;
+/** Nodes allow a ping every 5 s. */
+const KEEPALIVE_MS = 10_000;
 /** A serialised `grpc.health.v1.HealthCheckResponse` with the status SERVING. */
 const SERVING = Buffer.from([8, 1]);
 const CHANNEL_OPTIONS = {
@@ -21,8 +23,7 @@ const CHANNEL_OPTIONS = {
   "grpc.dns_min_time_between_resolutions_ms": 1_000,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 1_000,
-  // Nodes allow a ping every 5 s.
-  "grpc.keepalive_time_ms": 10_000,
+  "grpc.keepalive_time_ms": KEEPALIVE_MS,
   "grpc.keepalive_timeout_ms": 5_000,
   // The client must see every attempt, to know whether a write may have been applied.
   "grpc.enable_retries": 0,
@@ -34,18 +35,20 @@ const CHANNEL_OPTIONS = {
 const unchanged = (data) => data;
 
 export class Endpoint {
-  /** It is "serving", "not serving" or "down". Only a health check ends the state "down". */
+  /** The last health check found it "serving", "not serving" or "down". It is "suspect" if a call has failed since. */
   state = "down";
   /** Why the node was last found to be down. */
   problem = "no response";
   #checkAt = 0;
   #closing = new AbortController();
+  #sockets = new Set();
   #stub;
 
   constructor(address, tls) {
     const host = address.replace(/^\[|\]?:\d+$/g, "");
     const verify = { checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate) };
     const security = tls ? credentials.createFromSecureContext(tls, verify) : credentials.createInsecure();
+    this.#trackSockets(security);
     // TLS forbids an IP address as the server name. The certificate is still verified against `host`.
     const serverName = tls && isIP(host) && { "grpc.ssl_target_name_override": "raftcache" };
     this.#stub = new Client(`dns:${address}`, security, { ...CHANNEL_OPTIONS, ...serverName });
@@ -59,14 +62,14 @@ export class Endpoint {
       const response = await this.unary("/grpc.health.v1.Health/Check", Buffer.alloc(0), options);
       this.state = SERVING.equals(response) ? "serving" : "not serving";
     } catch (error) {
-      this.markDown(error);
+      this.state = "down";
+      this.problem = error.message.replace(/^.*Last error: |\s*\. Resolution note: $/g, "");
     }
     this.#checkAt = performance.now() + CHECK_INTERVAL_MS;
   }
 
-  markDown(error) {
-    this.state = "down";
-    this.problem = error.message;
+  suspect() {
+    if (this.state === "serving") this.state = "suspect";
   }
 
   unary(path, request, { metadata, timeoutMs, signal }) {
@@ -89,5 +92,21 @@ export class Endpoint {
   close() {
     this.#closing.abort();
     this.#stub.close();
+    for (const socket of this.#sockets) socket.destroy();
+  }
+
+  /** grpc-js never ends a handshake with a hung node, which keeps the process alive. Only this hook shows its sockets. */
+  #trackSockets(security) {
+    const create = security._createSecureConnector?.bind(security);
+    security._createSecureConnector = (...parameters) => {
+      const connector = create(...parameters);
+      const connect = connector.connect.bind(connector);
+      connector.connect = (socket) => {
+        this.#sockets.add(socket.unref().setKeepAlive(true, KEEPALIVE_MS));
+        socket.once("close", () => this.#sockets.delete(socket));
+        return this.#closing.signal.aborted ? Promise.reject(closed()) : connect(socket);
+      };
+      return connector;
+    };
   }
 }

@@ -93,7 +93,7 @@ export class Watch {
         this.#closing.signal.throwIfAborted();
         // The secret may have been rotated. If not, the next stream is refused too.
         if (!isTransient(error) && error.reason !== "UNAUTHENTICATED") throw error;
-        if (error.reason === "UNAVAILABLE") this.#endpoint.markDown(error);
+        if (error.reason === "UNAVAILABLE") this.#endpoint.suspect();
       }
       await pause(RESUME_DELAY_MS, this.#closing.signal);
       await this.#connect();
