@@ -27,7 +27,7 @@ PYTEST_ARGS ?=
 # These tests only read the sources and the documents, as a linter does.
 CONVENTIONS := tests/project tests/deploy/test_spell_out.py
 WITHOUT_CONVENTIONS := $(addprefix --ignore=,$(CONVENTIONS))
-EXAMPLES_NODE := $(patsubst %/package.json,%/node_modules/.installed,$(wildcard examples/*/package.json))
+NODE_MODULES := clients/nodejs/node_modules
 
 # `RUN` is Python in the tree that NATIVE chooses: this one, or the copy with the compiled wheel unpacked over it.
 RUN_NATIVE = $(filter-out 0,$(NATIVE))
@@ -49,7 +49,7 @@ help-all:
 demo: native-tree ## Start three nodes, kill them under load, and check every acknowledged write.
 	$(RUN) examples/demo.py
 
-test: setup $(EXAMPLES_NODE) ## Run the quick tests, which cover every feature (under five minutes).
+test: setup $(NODE_MODULES)/.installed ## Run the quick tests, which cover every feature (under five minutes).
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
@@ -151,8 +151,8 @@ check-long: ## Run the checks that CI leaves out, and list those that failed (ho
 	@env -u MAKEFLAGS -u MINUTES scripts/run_targets.sh build/check-long $(foreach each,$(CHECKS),"$(each) $(OPTIONS_$(each))")
 
 test-native: NATIVE := 1
-test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a short fault run, on the compiled build.
-	@for each in $(EXAMPLES_NODE:/.installed=); do [ ! -d $$each ] || ln -sfnT $(CURDIR)/$$each $(NATIVE_TREE)/$$each; done
+test-native: native-tree $(NODE_MODULES)/.installed ## Run the quick and slow tests, and a short fault run, on the compiled build.
+	@[ ! -d $(NODE_MODULES) ] || ln -sfnT $(CURDIR)/$(NODE_MODULES) $(NATIVE_TREE)/$(NODE_MODULES)
 	@scripts/compare_traces.sh $(BIN)/python $(NATIVE_TREE)
 	$(RUN) $(PYTEST) -m "not long and not interpreted" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 	$(FAULT_SUITE) run $(RUNS) --minutes 1 --seed 1 --workload register,counter,bank --nemesis kill-leader,partition-leader,failpoint
@@ -160,7 +160,7 @@ test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
-test-long: setup $(EXAMPLES_NODE) .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
+test-long: setup $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
@@ -183,9 +183,9 @@ OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc test
 other-python: setup ## Run a part of the quick tests on a second supported Python.
 	@scripts/on_other_python.sh $(BIN)/python test PYTEST_ARGS='$(OTHER_PYTHON_TESTS)'
 
-conformance: setup $(EXAMPLES_NODE) ## Test both gRPC servers with several client libraries.
+conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with several client libraries.
 	$(BIN)/python -m pytest -q $(PYTEST_ARGS) \
-		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_example)
+		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_stub)
 
 # make redis-suites SUITES="django rails" KILL=1        runs two suites while leaders are killed (tests/redis_suites/README.md)
 redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.

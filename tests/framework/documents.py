@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.toolkit.exits import ExitCode
-from tests.framework.processes.nodejs import NODE, installed_example
+from tests.framework.processes.nodejs import NODE, NPM, nodejs_project
 from tests.framework.processes.ports import free_ports
 
 BLOCK = re.compile(r"^```(sh|python|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -49,9 +49,9 @@ class Reader:
             code = re.sub(r"raftcache dev --detach", f"raftcache dev --detach --base-port {self._base}", code)
             return self._run("bash", "-c", LONG_TIMEOUTS + code)
         if language == "js":
-            if NODE is None:
-                pytest.skip("node is not installed: the rest of the page is not tested")
-            code = code.replace('from "./', f'from "{installed_example(self._directory)}/')
+            if NODE is None or NPM is None:
+                pytest.skip("node or npm is not installed: the rest of the page is not tested")
+            nodejs_project(self._directory)
             return self._run(NODE, "--input-type=module", "--eval", code)
         return self._run(sys.executable, "-c", code)
 

@@ -15,7 +15,7 @@ from raftcache.admin.v1 import admin_pb2
 from tests.framework.processes.background_clients import PACE_SECONDS, Counting, NodejsLoad, PlainPuts, PutClient
 from tests.framework.processes.checked_writers import Writers, lost
 from tests.framework.processes.cluster import Cluster, Node, running
-from tests.framework.processes.nodejs import NODE, NPM, installed_example, needs_node
+from tests.framework.processes.nodejs import NODE, NPM, needs_node, nodejs_project
 
 ROUNDS_OF_ALL = 3
 SPREAD_SECONDS = 0.3
@@ -83,10 +83,10 @@ class Storm:
 def storm(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Storm]:
     """Six rounds of kill -9: each node alone, then thrice all of them within an instant; the clients never stop.
 
-    Three kinds of them: bare stubs that try each write once, our client with sessions, and the Node.js example.
+    Three kinds of them: bare stubs that try each write once, our client with sessions, and the Node.js client.
     """
-    example = installed_example(tmp_path_factory.mktemp("nodejs")) if NODE and NPM else None
-    nodejs = NodejsLoad(example, cluster) if example is not None else None
+    project = nodejs_project(tmp_path_factory.mktemp("nodejs")) if NODE and NPM else None
+    nodejs = NodejsLoad(project, cluster) if project is not None else None
     counting = Counting(cluster)
     rng = random.Random(SEED)
     try:

@@ -19,6 +19,7 @@ PAGES = (
     "README.md",
     pytest.param("docs/using/quick-start.md", marks=pytest.mark.slow),
     pytest.param("docs/using/python.md", marks=pytest.mark.slow),
+    pytest.param("docs/using/nodejs.md", marks=pytest.mark.slow),
     pytest.param("docs/using/client-cache.md", marks=pytest.mark.long),
     pytest.param("docs/using/caching.md", marks=pytest.mark.long),
     pytest.param("docs/using/coming-from-etcd.md", marks=pytest.mark.long),

@@ -1,4 +1,4 @@
-"""The caching client of the Node.js example, against a real cluster."""
+"""A caching client in Node.js, written from `cache.proto` alone, against a real cluster."""
 
 import json
 import signal
@@ -11,29 +11,29 @@ import pytest
 from raftcache import Client
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
-from tests.framework.processes.nodejs import NODE, installed_example, needs_node
+from tests.framework.processes.nodejs import NODE, needs_node, nodejs_project
 
 pytestmark = needs_node
 
 
 @pytest.fixture(scope="module")
-def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The example with its packages."""
-    return installed_example(tmp_path_factory.mktemp("nodejs"))
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Node.js programs with their packages."""
+    return nodejs_project(tmp_path_factory.mktemp("nodejs"))
 
 
 @pytest.mark.parametrize(
     ("old", "is_stopped"),
     [pytest.param(None, False, marks=pytest.mark.slow), pytest.param("old", True, marks=pytest.mark.long)],
 )
-def test_the_example_reads_the_newest_value_from_memory(
-    example: Path, cluster: Cluster, old: str | None, is_stopped: bool
+def test_a_plain_stub_reads_the_newest_value_from_memory(
+    project: Path, cluster: Cluster, old: str | None, is_stopped: bool
 ) -> None:
     """It caches a key or its absence, and sees a write at once, even if it was stopped while it had the copy."""
-    key, command = uuid.uuid4().hex, [NODE, "client.mjs", "--address", cluster.endpoints, "cached"]
+    key, command = uuid.uuid4().hex, [NODE, "plain.mjs", cluster.nodes[0].address, "cached"]
     with (
         Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as writer,
-        subprocess.Popen(command, cwd=example, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader,
+        subprocess.Popen(command, cwd=project, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader,
     ):
 
         def is_hit(expected: str | None) -> bool:

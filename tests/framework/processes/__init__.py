@@ -11,7 +11,7 @@
 - `releases`: a made-up next release, for the tests of upgrades.
 - `real_redis`: fixtures that start a real Redis server.
 - `haproxy`: runs HAProxy in front of a cluster.
-- `nodejs`: installs the Node.js example.
+- `nodejs`: prepares a directory for Node.js programs.
 - `browser`: drives Chromium.
 - `programs`: finds system programs, or skips the test.
 - `python_hook`: attaches code to the start of Python processes.

@@ -151,16 +151,15 @@ class Counting(BackgroundClient):
 
 
 class NodejsLoad:
-    """Runs the Node.js example as `client.mjs --load`, and records the writes that it reports as acknowledged."""
+    """Runs the Node.js client in `load.mjs`, and records the writes that it reports as acknowledged."""
 
-    def __init__(self, example: Path, cluster: Cluster) -> None:
+    def __init__(self, project: Path, cluster: Cluster) -> None:
         assert NODE, "the test is to be marked with needs_node"
-        command = [NODE, "client.mjs", "--address", cluster.endpoints, "--load", "--prefix", "nodejs/"]
-        command += ["--outstanding", str(NODEJS_OUTSTANDING)]
+        command = [NODE, "load.mjs", cluster.endpoints, str(NODEJS_OUTSTANDING)]
         self._errors = (cluster.root / "nodejs.stderr").open("w+b")
         self.process = subprocess.Popen(
             command,
-            cwd=example,
+            cwd=project,
             stdout=subprocess.PIPE,
             stderr=self._errors,
             env=os.environ | {"NODE_NO_WARNINGS": "1"},

@@ -1,5 +1,6 @@
-"""Provides the Node.js example with its packages: in place if `make setup` installed them, or else as a copy."""
+"""Provides directories in which Node.js programs can import the client package and its dependencies."""
 
+import fcntl
 import shutil
 import subprocess
 from pathlib import Path
@@ -7,30 +8,27 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-EXAMPLE = ROOT / "examples" / "nodejs"
+PACKAGE = ROOT / "clients" / "nodejs"
 NODE, NPM = shutil.which("node"), shutil.which("npm")
-INSTALL_SECONDS = 90.0
+INSTALL_SECONDS = 180.0
 
 needs_node = pytest.mark.skipif(not (NODE and NPM), reason="node and npm are not installed")
 
 
-def installed_example(root: Path) -> Path:
-    """Returns a directory with `client.mjs` and its packages, two levels below `proto`. Skips the test if npm cannot
-    install them.
+def nodejs_project(directory: Path) -> Path:
+    """Links the packages into `directory`, copies the programs of `tests/framework/nodejs` there, and returns it. It
+    installs the package's dependencies unless `make` has.
     """
-    if (EXAMPLE / "node_modules" / ".installed").exists():
-        return EXAMPLE
-    assert NPM, "the test is to be marked with needs_node"
-    shutil.copytree(ROOT / "proto", root / "proto")
-    directory = root / "examples" / "nodejs"
-    shutil.copytree(EXAMPLE, directory, ignore=shutil.ignore_patterns("node_modules"))
-    command = [NPM, "install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    try:
-        installed = subprocess.run(
-            command, cwd=directory, capture_output=True, text=True, timeout=INSTALL_SECONDS, check=False
-        )
-    except subprocess.TimeoutExpired:
-        pytest.skip(f"npm install did not finish in {INSTALL_SECONDS:.0f} s")
-    if installed.returncode:
-        pytest.skip(f"npm install failed: {installed.stderr[-500:]}")
+    installed, modules = PACKAGE / "node_modules", directory / "node_modules"
+    with (PACKAGE / "package.json").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (installed / ".installed").exists():
+            subprocess.run([ROOT / "scripts/install_node_packages.sh", PACKAGE], timeout=INSTALL_SECONDS, check=True)
+    if not modules.exists():
+        shutil.copytree(ROOT / "tests/framework/nodejs", directory, dirs_exist_ok=True)
+        (directory / "proto").symlink_to(ROOT / "proto")
+        modules.mkdir()
+        (modules / "raftcache").symlink_to(PACKAGE)
+        for name in ("@grpc", "@types", "protobufjs"):
+            (modules / name).symlink_to(installed / name)
     return directory

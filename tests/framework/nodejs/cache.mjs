@@ -6,7 +6,7 @@
 import { randomBytes } from "node:crypto";
 import { uptime } from "node:os";
 
-import { call, connect } from "./kv.mjs";
+import { call, connect } from "./stub.mjs";
 
 const KEYS_PER_SHARD_MAX = 1_000;
 const KEY_BYTES_MAX = 448;
