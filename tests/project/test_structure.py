@@ -103,7 +103,7 @@ SHARED_CLASS_NAMES: Mapping[str, str] = {
 }
 """Names that two classes have, each with its reason. One class is always in `client`, which imports nothing of the server."""
 
-TEST_FOLDERS_OF_THEIR_OWN = ("benchmarks", "costs", "deploy", "integration", "project")
+TEST_FOLDERS_OF_THEIR_OWN = ("benchmarks", "clients", "costs", "deploy", "integration", "project")
 """The folders of tests that test no single package of `raftcache`."""
 
 TEST_SUPPORT = ("framework", "fuzz", "redis_suites", "simulation")
