@@ -1,0 +1,182 @@
+// Package raftcache is the Go client of raftcache. It fails over between nodes, and applies each write at most once,
+// however often it has to send it. The page docs/using/go.md introduces it.
+package raftcache
+
+import (
+	"context"
+	"math"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	health "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/keepalive"
+
+	pb "raftcache/v1"
+)
+
+// healthPeriod is how long a node may take to report its health: ten times the longest stall that it allows itself.
+const healthPeriod = time.Second
+
+// Client is a connection to a cluster. It is safe for concurrent use, and one is enough for a program.
+//
+// A call is retried until its context ends, but for at most two minutes, or 30 seconds if the context has no deadline.
+type Client struct {
+	config        *config
+	headers       []string // They are sent with each call, as pairs of name and value.
+	authorization atomic.Pointer[string]
+	nodes         []*node
+	turn          atomic.Uint64
+
+	ctx        context.Context // Close cancels it.
+	cancel     context.CancelFunc
+	mutex      sync.Mutex // It keeps goroutines from being added after Close.
+	goroutines sync.WaitGroup
+}
+
+type node struct {
+	address string
+	conn    *grpc.ClientConn
+	healthy atomic.Bool
+}
+
+// Connect signs in to the cluster at raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...].
+// It fails as soon as it has found every node unreachable. The context bounds only this call.
+func Connect(ctx context.Context, url string) (*Client, error) {
+	config, err := parseURL(url)
+	if err != nil {
+		return nil, err
+	}
+	authorization, err := config.authorization()
+	if err != nil {
+		return nil, err
+	}
+	c := &Client{config: config, headers: []string{"raftcache-reply-bytes-max", strconv.Itoa(1 << 30)}}
+	c.authorization.Store(&authorization)
+	c.turn.Store(uint64(time.Now().UnixMicro())) // Clients begin at different nodes.
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	if err = c.dial(); err == nil {
+		err = c.identifyCluster(ctx)
+	}
+	if err != nil {
+		c.Close()
+		return nil, err
+	}
+	return c, nil
+}
+
+// Close ends all calls and watchers, and returns nil. Leases and locks are lost, and expire after their TTL.
+func (c *Client) Close() error {
+	c.mutex.Lock()
+	c.cancel()
+	c.mutex.Unlock()
+	for _, n := range c.nodes {
+		n.conn.Close()
+	}
+	c.goroutines.Wait()
+	return nil
+}
+
+// dial uses Dial and WithInsecure, which all of grpc-go 1.x supports, because Debian 12 lacks their successors.
+func (c *Client) dial() error {
+	security := grpc.WithInsecure()
+	if c.config.tls {
+		loaded, err := c.config.loadTLS()
+		if err != nil {
+			return err
+		}
+		security = grpc.WithTransportCredentials(reloadingTLS{loaded, c.config})
+	}
+	// gRPC's default backoff would leave a restarted node unused for up to two minutes.
+	reconnect := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}
+	for _, address := range c.config.addresses {
+		conn, err := grpc.Dial("passthrough:///"+address, security, grpc.WithNoProxy(),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+		if err != nil {
+			return newError(ErrConfig, "%v", err)
+		}
+		n := &node{address: address, conn: conn}
+		c.nodes = append(c.nodes, n)
+		c.spawn(func() { n.monitor(c.ctx) })
+	}
+	return nil
+}
+
+// identifyCluster learns the cluster's id, so that another cluster that takes over an address refuses our calls.
+func (c *Client) identifyCluster(ctx context.Context) error {
+	var response pb.ShardMapResponse
+	var problems []string
+	unreachable := map[*node]bool{}
+	err := c.retry(ctx, read, nil, func(ctx context.Context, n *node) *Error {
+		failure := n.invoke(ctx, "ShardMap", &pb.ShardMapRequest{Namespace: c.config.namespace}, &response)
+		if failure != nil && failure.noReply && ctx.Err() == nil && !unreachable[n] {
+			unreachable[n] = true
+			if problems = append(problems, failure.Message); len(problems) == len(c.nodes) {
+				return newError(ErrUnavailable, "no node is reachable; check the ports and TLS settings: %s", strings.Join(problems, "; "))
+			}
+		}
+		return failure
+	})
+	c.headers = append(c.headers, "raftcache-cluster", strconv.FormatUint(response.Cluster, 10))
+	return err
+}
+
+// spawn runs task in a goroutine that Close waits for. It returns false if the client is closed.
+func (c *Client) spawn(task func()) bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	if c.ctx.Err() != nil {
+		return false
+	}
+	c.goroutines.Add(1)
+	go func() {
+		defer c.goroutines.Done()
+		task()
+	}()
+	return true
+}
+
+// monitor follows the node's health. It asks anew in each period, because a hung node leaves an old stream open.
+func (n *node) monitor(ctx context.Context) {
+	for ctx.Err() == nil {
+		period, cancel := context.WithCancel(ctx)
+		timer := time.AfterFunc(healthPeriod, cancel)
+		answered := false
+		stream, err := health.NewHealthClient(n.conn).Watch(period, &health.HealthCheckRequest{}, grpc.WaitForReady(true))
+		for err == nil {
+			var response *health.HealthCheckResponse
+			if response, err = stream.Recv(); err == nil {
+				answered = true
+				n.healthy.Store(response.Status == health.HealthCheckResponse_SERVING)
+			}
+		}
+		if !answered || period.Err() == nil {
+			n.healthy.Store(false)
+		}
+		<-period.Done()
+		timer.Stop()
+	}
+}
+
+// pick returns the healthy nodes in turn, or all nodes if none is healthy. It avoids the node that has just failed.
+func (c *Client) pick(failed *node) *node {
+	var healthy []*node
+	for _, n := range c.nodes {
+		if n != failed && n.healthy.Load() {
+			healthy = append(healthy, n)
+		}
+	}
+	if len(healthy) == 0 {
+		if failed != nil && failed.healthy.Load() {
+			return failed
+		}
+		healthy = c.nodes
+	}
+	return healthy[c.turn.Add(1)%uint64(len(healthy))]
+}

@@ -1,0 +1,92 @@
+package raftcache
+
+import (
+	"fmt"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	pb "raftcache/v1"
+)
+
+// Reason is the stable name of an error, and a target for errors.Is. The page docs/using/errors.md lists the server's
+// reasons. Write one that has no constant as Reason("CROSS_SLOT").
+type Reason string
+
+// These are the reasons that programs usually handle.
+const (
+	ErrNotFound         Reason = "NOT_FOUND"         // Get found no such key.
+	ErrConditionFailed  Reason = "CONDITION_FAILED"  // A condition of Put or Delete did not hold.
+	ErrNotAcquired      Reason = "LOCK_NOT_ACQUIRED" // The context has ended the wait for a lock.
+	ErrClosed           Reason = "CLIENT_CLOSED"     // The client has been closed.
+	ErrConfig           Reason = "CONFIG"            // The URL, or a file that it names, is wrong.
+	ErrOutcomeUnknown   Reason = "OUTCOME_UNKNOWN"   // It matches every Error that is not Definite.
+	ErrUnavailable      Reason = "UNAVAILABLE"       // No node has served the call.
+	ErrCompacted        Reason = "COMPACTED"         // The events after a watcher's position are no longer kept.
+	ErrLeaseExpired     Reason = "LEASE_EXPIRED"     // The lease or lock has ended.
+	ErrFenced           Reason = "FENCED"            // Another client has acquired the lock since.
+	ErrUnauthenticated  Reason = "UNAUTHENTICATED"
+	ErrPermissionDenied Reason = "PERMISSION_DENIED"
+)
+
+func (r Reason) Error() string { return string(r) }
+
+// Error is the type of all errors of this package. If a context has ended the call, it wraps the context's error.
+type Error struct {
+	Reason  Reason
+	Message string
+	// Definite is true if the call had no effect and never will. Otherwise it may be applied, now or later.
+	Definite bool
+
+	retryable bool
+	noReply   bool // The error comes from the gRPC library, and not from a node.
+	cause     error
+}
+
+func (e *Error) Error() string {
+	text := fmt.Sprintf("raftcache: %s: %s", e.Reason, e.Message)
+	if !e.Definite {
+		text += " (the write may have been applied)"
+	}
+	return text
+}
+
+// Is reports whether target is the error's reason, or is ErrOutcomeUnknown and the error is not definite.
+func (e *Error) Is(target error) bool {
+	if target == ErrOutcomeUnknown {
+		return !e.Definite
+	}
+	return target == e.Reason
+}
+
+// Unwrap returns the error of the context that ended the call, or nil.
+func (e *Error) Unwrap() error { return e.cause }
+
+func newError(reason Reason, format string, args ...any) *Error {
+	return &Error{Reason: reason, Message: fmt.Sprintf(format, args...), Definite: true}
+}
+
+func errorFromDetail(detail *pb.ErrorDetail) *Error {
+	reason := Reason(detail.Reason)
+	// The deadline is that of one attempt, and the address that leads to another cluster is one of several.
+	retryable := detail.Retryable || reason == ErrOutcomeUnknown || reason == "DEADLINE_EXPIRED" || reason == "IDENTITY_MISMATCH"
+	return &Error{Reason: reason, Message: detail.Message, Definite: detail.Definite, retryable: retryable}
+}
+
+func errorFromStatus(err error, trailer metadata.MD) *Error {
+	field := func(name string) string { return strings.Join(trailer.Get("raftcache-"+name), "") }
+	message := status.Convert(err).Message()
+	if reason := field("reason"); reason != "" {
+		return errorFromDetail(&pb.ErrorDetail{
+			Reason: reason, Message: message, Definite: field("definite") == "true", Retryable: field("retryable") == "true",
+		})
+	}
+	switch status.Code(err) {
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Unknown:
+		return &Error{Reason: ErrUnavailable, Message: message, retryable: true, noReply: true}
+	default:
+		return &Error{Reason: "INTERNAL", Message: err.Error()}
+	}
+}

@@ -1,0 +1,192 @@
+package raftcache
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	pb "raftcache/v1"
+)
+
+// cleanupWait is how long a cancelled Lock waits for its claim to be freed. The attempts then go on in the background.
+const cleanupWait = time.Second
+
+// Lease renews itself until it is released or lost. It is safe for concurrent use.
+//
+// The holder gives up before the cluster does: it relies on 90 % of the TTL, counted from when it sent the last renewal.
+type Lease struct {
+	ID uint64
+
+	client    *Client
+	ttl       time.Duration
+	renewedAt atomic.Pointer[time.Time]
+	ctx       context.Context
+	cancel    context.CancelFunc
+}
+
+// Lease grants a lease in the slot of key. The context bounds only this call. A TTL of 15 seconds outlasts a failover.
+func (c *Client) Lease(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
+	request := &pb.GrantLeaseRequest{Key: []byte(key), TtlMs: uint64(ttl.Milliseconds()), Namespace: c.config.namespace}
+	var response pb.GrantLeaseResponse
+	sentAt := time.Now()
+	if err := c.call(ctx, write, "GrantLease", request, &response); err != nil {
+		return nil, err
+	}
+	return c.keepAlive(ctx, response.Lease, ttl, sentAt)
+}
+
+// Context returns a context that is cancelled when the lease is released or lost, before the cluster lets it expire.
+func (l *Lease) Context() context.Context {
+	if !time.Now().Before(l.trustedUntil()) {
+		l.cancel() // After a pause of the process, the timers may not have fired yet.
+	}
+	return l.ctx
+}
+
+// Release ends the lease, deletes its keys and frees its lock. If it fails, the lease expires after its TTL.
+func (l *Lease) Release(ctx context.Context) error {
+	l.cancel()
+	return l.client.revoke(ctx, l.ID)
+}
+
+func (c *Client) revoke(ctx context.Context, id uint64) error {
+	return c.call(ctx, repeatableWrite, "RevokeLease", &pb.RevokeLeaseRequest{Lease: id}, &pb.RevokeLeaseResponse{})
+}
+
+// keepAlive starts the renewals of a lease whose grant was sent at sentAt.
+func (c *Client) keepAlive(ctx context.Context, id uint64, ttl time.Duration, sentAt time.Time) (*Lease, error) {
+	l := &Lease{ID: id, client: c, ttl: ttl.Truncate(time.Millisecond)}
+	l.renewedAt.Store(&sentAt)
+	if l.untilRenewal() <= 0 { // The grant was slow, so little of its TTL can be relied on.
+		if err := l.renew(ctx); err != nil {
+			return nil, err
+		}
+	}
+	l.ctx, l.cancel = context.WithCancel(c.ctx)
+	c.spawn(func() {
+		defer l.cancel()
+		for c.sleep(l.ctx, l.untilRenewal()) {
+			trusted, cancel := context.WithDeadline(l.ctx, l.trustedUntil())
+			err := l.renew(trusted)
+			cancel()
+			if l.Context().Err() != nil || err != nil && !errors.Is(err, context.DeadlineExceeded) {
+				return
+			}
+		}
+	})
+	return l, nil
+}
+
+func (l *Lease) renew(ctx context.Context) error {
+	return l.client.retry(ctx, repeatableWrite, nil, func(ctx context.Context, n *node) *Error {
+		ctx, cancel := context.WithTimeout(ctx, l.ttl/3) // A hung node must leave time to try another.
+		defer cancel()
+		sentAt := time.Now()
+		failure := n.invoke(ctx, "KeepAlive", &pb.KeepAliveRequest{Lease: l.ID}, &pb.KeepAliveResponse{})
+		if failure == nil {
+			l.renewedAt.Store(&sentAt)
+		}
+		return failure
+	})
+}
+
+func (l *Lease) untilRenewal() time.Duration { return time.Until(l.renewedAt.Load().Add(l.ttl / 3)) }
+func (l *Lease) trustedUntil() time.Time     { return l.renewedAt.Load().Add(l.ttl / 10 * 9) }
+
+// Lock is a held lock. Do the work that it protects with its Context, and end it with Release.
+type Lock struct {
+	*Lease
+	// Token is the fencing token, which is higher than that of every earlier holder.
+	Token uint64
+
+	name []byte
+}
+
+// Guard makes a write fail with ErrFenced once its slot has seen the token of a later holder. A write takes one guard.
+func (l *Lock) Guard() Condition {
+	return Condition{func(r *pb.PutRequest) { r.Guard = &pb.Guard{Lock: l.name, Token: l.Token} }}
+}
+
+// Lock waits in the queue of the lock until it holds it, also through outages. The lock is not reentrant. The context
+// bounds only the wait: if it ends, Lock takes up to a second more to leave the queue.
+func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
+	var err error
+	acquired := make(chan *Lock) // It is closed when err is set and no claim is left.
+	started := c.spawn(func() {
+		defer close(acquired)
+		for ctx.Err() == nil {
+			err = c.claim(ctx, []byte(name), ttl, acquired)
+			if !errors.Is(err, ErrLeaseExpired) && !errors.Is(err, context.DeadlineExceeded) {
+				return
+			}
+			c.sleep(ctx, backoffMax)
+		}
+	})
+	if !started {
+		return nil, newError(ErrClosed, "the client is closed")
+	}
+	select {
+	case lock := <-acquired:
+		if lock != nil {
+			return lock, nil
+		} else if ctx.Err() == nil {
+			return nil, err
+		}
+	case <-ctx.Done():
+		select {
+		case lock := <-acquired:
+			if lock != nil {
+				return lock, nil
+			}
+		case <-time.After(cleanupWait):
+		}
+	}
+	return nil, &Error{Reason: ErrNotAcquired, Message: ctx.Err().Error(), Definite: true, cause: ctx.Err()}
+}
+
+// claim joins the lock's queue once. It either sends the lock to acquired, or frees its claim.
+func (c *Client) claim(ctx context.Context, name []byte, ttl time.Duration, acquired chan<- *Lock) error {
+	request := &pb.LockRequest{Name: name, TtlMs: uint64(ttl.Milliseconds()), Namespace: c.config.namespace}
+	var response pb.LockResponse
+	sentAt := time.Now()
+	// The caller cannot cancel this call, because only its response tells which claim to free.
+	if err := c.call(c.ctx, write, "Lock", request, &response); err != nil {
+		return err
+	}
+	if response.Lease == 0 {
+		return ErrLeaseExpired // The queue is full, so Lock must try again.
+	}
+	lease, err := c.keepAlive(ctx, response.Lease, ttl, sentAt)
+	if err == nil {
+		lock := &Lock{Lease: lease, Token: response.Token, name: name}
+		if err = lock.wait(ctx); err == nil {
+			select {
+			case acquired <- lock:
+				return nil
+			case <-ctx.Done():
+			}
+		}
+		lease.cancel()
+	}
+	_ = c.revoke(c.ctx, response.Lease) // If this fails, the claim expires.
+	return err
+}
+
+// wait polls until the claim holds the lock. It returns ErrLeaseExpired if the claim is lost.
+func (l *Lock) wait(ctx context.Context) error {
+	request := &pb.ObserveLockRequest{Name: l.name, Lease: l.ID, WaitMs: 1000, Namespace: l.client.config.namespace}
+	for l.Context().Err() == nil {
+		if l.Token != 0 {
+			return ctx.Err()
+		}
+		var response pb.ObserveLockResponse
+		if err := l.client.call(ctx, read, "ObserveLock", request, &response); err != nil {
+			return err
+		}
+		if l.Token = response.Token; response.Lease == 0 {
+			break
+		}
+	}
+	return ErrLeaseExpired
+}

@@ -1,0 +1,62 @@
+"""Builds Go programs against the client in `clients/go`, as modules of a user, with Debian's Go and libraries.
+
+The variables TEST_GO and TEST_GO_SOURCES choose another `go` command, and another directory with the libraries.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+CLIENT = Path(__file__).parents[2] / "clients" / "go"
+GO = shutil.which(os.environ.get("TEST_GO", "go"))
+SOURCES = Path(os.environ.get("TEST_GO_SOURCES", "/usr/share/gocode/src"))
+LIBRARIES = (
+    *(f"google.golang.org/{name}" for name in ("grpc", "protobuf", "genproto")),
+    *(f"golang.org/x/{name}" for name in ("net", "sys", "text")),
+    "github.com/golang/protobuf",
+)
+
+
+def build_go_program(source: Path, directory: Path) -> Path:
+    """Builds the file `source`, which imports "raftcache", in a new module in `directory`, and returns the executable.
+    Skips the test if Go or grpc-go is not installed.
+    """
+    create_go_module(directory)
+    shutil.copy(source, directory / "main.go")
+    run_go(directory, "build", "-o", "program", ".")
+    return directory / "program"
+
+
+def create_go_module(directory: Path) -> None:
+    """Makes `directory` a module that requires the client. Skips the test if Go or grpc-go is not installed."""
+    if not GO or not (SOURCES / LIBRARIES[0]).exists():
+        pytest.skip("no Go with grpc-go: xargs sudo apt install -y < requirements/debian-check.txt")
+    directory.mkdir(parents=True, exist_ok=True)
+    run_go(directory, "mod", "init", "program")
+    edits = ["-require=raftcache@v0.0.0", f"-replace=raftcache={CLIENT}"]
+    for library in (each for each in LIBRARIES if (SOURCES / each).exists()):
+        # A library's own go.mod requires modules that Debian does not install, so it gets one without requirements.
+        linked = directory / "_libraries" / library
+        linked.mkdir(parents=True)
+        for child in (SOURCES / library).iterdir():
+            if child.name == "go.mod":
+                (linked / child.name).write_text("".join(re.findall(r"(?m)^(?:module|go) .*\n", child.read_text())))
+            else:
+                (linked / child.name).symlink_to(child)
+        edits += [f"-require={library}@v0.0.0", f"-replace={library}=./_libraries/{library}"]
+    run_go(directory, "mod", "edit", *edits)
+
+
+def run_go(directory: Path, *arguments: str) -> str:
+    """Runs `go` without the network, asserts that it succeeds, and returns its output."""
+    # With -trimpath, modules in different directories share the compiled libraries.
+    environment = os.environ | {"GOPROXY": "off", "GOWORK": "off", "GOFLAGS": "-mod=mod -trimpath -buildvcs=false"}
+    done = subprocess.run(
+        [str(GO), *arguments], cwd=directory, env=environment, capture_output=True, text=True, timeout=600, check=False
+    )
+    assert 0 == done.returncode, done.stdout + done.stderr
+    return done.stdout
