@@ -7,11 +7,14 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-CLIENT = Path(__file__).parents[2] / "clients" / "go"
+ROOT = Path(__file__).parents[2]
+CLIENT = ROOT / "clients" / "go"
 GO = shutil.which(os.environ.get("TEST_GO", "go"))
 SOURCES = Path(os.environ.get("TEST_GO_SOURCES", "/usr/share/gocode/src"))
 LIBRARIES = (
@@ -39,22 +42,32 @@ def create_go_module(directory: Path) -> None:
     run_go(directory, "mod", "init", "program")
     edits = ["-require=raftcache@v0.0.0", f"-replace=raftcache={CLIENT}"]
     for library in (each for each in LIBRARIES if (SOURCES / each).exists()):
-        # A library's own go.mod requires modules that Debian does not install, so it gets one without requirements.
-        linked = directory / "_libraries" / library
-        linked.mkdir(parents=True)
+        edits += [f"-require={library}@v0.0.0", f"-replace={library}={_without_requirements(library)}"]
+    run_go(directory, "mod", "edit", *edits)
+
+
+def _without_requirements(library: str) -> Path:
+    """Returns a directory of links to a library, whose go.mod omits the modules that Debian does not install.
+
+    Its path changes only with the library, because Go's build cache depends on it.
+    """
+    linked = ROOT / "build" / "go" / f"{library}-{(SOURCES / library).stat().st_ctime_ns}"
+    if not linked.exists():
+        linked.parent.mkdir(parents=True, exist_ok=True)
+        draft = Path(tempfile.mkdtemp(dir=linked.parent))
         for child in (SOURCES / library).iterdir():
             if child.name == "go.mod":
-                (linked / child.name).write_text("".join(re.findall(r"(?m)^(?:module|go) .*\n", child.read_text())))
+                (draft / child.name).write_text("".join(re.findall(r"(?m)^(?:module|go) .*\n", child.read_text())))
             else:
-                (linked / child.name).symlink_to(child)
-        edits += [f"-require={library}@v0.0.0", f"-replace={library}=./_libraries/{library}"]
-    run_go(directory, "mod", "edit", *edits)
+                (draft / child.name).symlink_to(child)
+        with suppress(OSError):  # Another test was faster.
+            draft.rename(linked)
+    return linked
 
 
 def run_go(directory: Path, *arguments: str) -> str:
     """Runs `go` without the network, asserts that it succeeds, and returns its output."""
-    # With -trimpath, modules in different directories share the compiled libraries.
-    environment = os.environ | {"GOPROXY": "off", "GOWORK": "off", "GOFLAGS": "-mod=mod -trimpath -buildvcs=false"}
+    environment = os.environ | {"GOPROXY": "off", "GOWORK": "off", "GOFLAGS": "-mod=mod -buildvcs=false"}
     done = subprocess.run(
         [str(GO), *arguments], cwd=directory, env=environment, capture_output=True, text=True, timeout=600, check=False
     )
