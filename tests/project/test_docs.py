@@ -190,6 +190,12 @@ def defined_tests() -> set[str]:
     }
 
 
+def go_names() -> set[str]:
+    """Returns the exported functions, methods, types, fields and constants of the Go client."""
+    source = "".join(path.read_text() for path in TOP.glob("clients/go/*.go"))
+    return set(re.findall(r"^(?:func (?:\(.*?\) )?|type |\t)([A-Z]\w*)", source, re.MULTILINE))
+
+
 def is_setting(name: str) -> bool:
     """`section.key` of the configuration."""
     section, _, key = name.partition(".")
@@ -251,7 +257,8 @@ def test_layers_are_those_that_are_enforced() -> None:
 @pytest.mark.parametrize("path", CHECKED_NAMES, ids=ids)
 def test_every_name_exists(path: Path) -> None:
     """Paths, classes, members, functions, settings, metrics, reasons and events that a document names."""
-    assert [] == [span for span in spans(path) if unknown(span)]
+    known = go_names() if path.name == "go.md" else set()
+    assert [] == [span for span in spans(path) if span not in known and unknown(span)]
 
 
 @pytest.mark.parametrize(
