@@ -126,23 +126,24 @@ func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Loc
 	if !started {
 		return nil, newError(ErrClosed, "the client is closed")
 	}
+	var lock *Lock
+	definite := true
 	select {
-	case lock := <-acquired:
-		if lock != nil {
-			return lock, nil
-		} else if ctx.Err() == nil {
-			return nil, err
-		}
+	case lock = <-acquired:
 	case <-ctx.Done():
 		select {
-		case lock := <-acquired:
-			if lock != nil {
-				return lock, nil
-			}
+		case lock = <-acquired:
 		case <-time.After(cleanupWait):
+			definite = false
 		}
 	}
-	return nil, &Error{Reason: ErrNotAcquired, Message: ctx.Err().Error(), Definite: true, cause: ctx.Err()}
+	if lock != nil {
+		return lock, nil
+	}
+	if ctx.Err() == nil {
+		return nil, err
+	}
+	return nil, &Error{Reason: ErrNotAcquired, Message: ctx.Err().Error(), Definite: definite, cause: ctx.Err()}
 }
 
 // claim joins the lock's queue once. It either sends the lock to acquired, or frees its claim.
