@@ -114,7 +114,7 @@ func (c *Client) identifyCluster(ctx context.Context) error {
 	var problems []string
 	unreachable := map[*node]bool{}
 	err := c.retry(ctx, read, nil, func(ctx context.Context, n *node) *Error {
-		failure := n.invoke(ctx, "ShardMap", &pb.ShardMapRequest{Namespace: c.config.namespace}, &response)
+		failure := n.invoke(ctx, "ShardMap", &pb.ShardMapRequest{}, &response)
 		if failure != nil && failure.noReply && ctx.Err() == nil && !unreachable[n] {
 			unreachable[n] = true
 			if problems = append(problems, failure.Message); len(problems) == len(c.nodes) {

@@ -137,12 +137,12 @@ func TestSignIn(t *testing.T) {
 		address + "?ca=other.pem": "unknown authority",
 		address:                   "TLS settings",
 		"127.0.0.1:1,127.0.0.1:2": "connection refused",
-		token + "@" + address + "/absent?ca=ca.pem": "NAMESPACE_NOT_FOUND",
 	} {
 		if text := fmt.Sprint(errorOf(Connect(ctx, bad))); !strings.Contains(text, expected) || strings.Contains(text, "SECRET") {
 			t.Errorf("%s gives %s", bad, text)
 		}
 	}
+	is(t, Reason("NAMESPACE_NOT_FOUND"), errorOf(connect(t, token+"@"+address+"/absent?ca=ca.pem").Get(ctx, "k")))
 	is(t, nil, os.WriteFile("token", []byte(token+"\n"), 0o600))
 	c, revoked := connect(t, url+"&token_file=token"), "Bearer rct_revoked"
 	c.authorization.Store(&revoked)
