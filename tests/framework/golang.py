@@ -57,7 +57,9 @@ def _without_requirements(library: str) -> Path:
         draft = Path(tempfile.mkdtemp(dir=linked.parent))
         for child in (SOURCES / library).iterdir():
             if child.name == "go.mod":
-                (draft / child.name).write_text("".join(re.findall(r"(?m)^(?:module|go) .*\n", child.read_text())))
+                kept = "".join(re.findall(r"(?m)^(?:module|go) .*\n", child.read_text()))
+                # Debian 13 regenerates a part of grpc-go, which then needs a later Go than it declares.
+                (draft / child.name).write_text(kept.replace("go 1.19", "go 1.20"))
             else:
                 (draft / child.name).symlink_to(child)
         with suppress(OSError):  # Another test was faster.
