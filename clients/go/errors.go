@@ -70,8 +70,11 @@ func newError(reason Reason, format string, args ...any) *Error {
 
 func errorFromDetail(detail *pb.ErrorDetail) *Error {
 	reason := Reason(detail.Reason)
-	// The deadline is that of one attempt, and the address that leads to another cluster is one of several.
-	retryable := detail.Retryable || reason == ErrOutcomeUnknown || reason == "DEADLINE_EXPIRED" || reason == "IDENTITY_MISMATCH"
+	retryable := detail.Retryable
+	switch reason {
+	case ErrOutcomeUnknown, "DEADLINE_EXPIRED", "IDENTITY_MISMATCH", "CORRUPTION": // These concern one attempt or one node.
+		retryable = true
+	}
 	return &Error{Reason: reason, Message: detail.Message, Definite: detail.Definite, retryable: retryable}
 }
 

@@ -22,8 +22,8 @@ const UNLIMITED = ["KeepAlive", "RevokeLease", "ObserveLock"];
 /** The highest value of the nodes' `limits.batch_reply_bytes_max`. */
 const REPLY_BYTES_MAX = 2 ** 30;
 const READS = ["Get", "TimeToLive", "Scan", "RandomKey", "GetLease", "ObserveLock", "ShardMap"];
-/** These writes are safe to repeat without a key. So leases can be renewed even if the table of keys is full. */
-const IDEMPOTENT_WRITES = ["KeepAlive", "DeleteRange"];
+/** These writes are safe to repeat without a key. So leases can be renewed and revoked even if the table of keys is full. */
+const IDEMPOTENT_WRITES = ["KeepAlive", "RevokeLease", "DeleteRange"];
 
 /** Returns a function that gives the milliseconds since now. The wall clock counts the time of a suspended machine too. */
 export function stopwatch() {

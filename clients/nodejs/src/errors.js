@@ -27,7 +27,7 @@ export function fromGrpc(error) {
 
 /** Returns whether another attempt may succeed, provided that the request is safe to repeat. */
 export function isTransient({ reason, retryable }) {
-  return retryable || reason === "OUTCOME_UNKNOWN" || reason === "DEADLINE_EXPIRED";
+  return retryable || ["OUTCOME_UNKNOWN", "DEADLINE_EXPIRED", "CORRUPTION"].includes(reason);
 }
 
 export const cancelled = (signal) => new RaftCacheError("CANCELLED", "the call was aborted", { cause: signal.reason });
