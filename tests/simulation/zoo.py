@@ -37,7 +37,7 @@ from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.clock import NS_PER_MS
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
-from raftcache.errors import RaftCacheError, Unavailable, WrongShard
+from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
@@ -106,6 +106,8 @@ from raftcache.shard.watch.history import HistoryPage
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine.applier import EntryApplier
+from raftcache.statemachine.idempotency.records import IdempotencyToken
+from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
@@ -130,7 +132,7 @@ from raftcache.statemachine.operations import (
     Touch,
     Transaction,
 )
-from raftcache.statemachine.split import open_commands
+from raftcache.statemachine.split import SplitCopyBatch, open_commands
 from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
@@ -1900,6 +1902,34 @@ def cache_totals_leak(patch: Patches) -> None:
         self._totals.copies = copies
 
     original = patch.set(CachedKeyTable, "close", close)
+
+
+# --- Idempotency keys -------------------------------------------------------------------------------------------------
+
+
+@_bug("a write's idempotency key is stored, but never looked up", "a retry applies it again", "keyed failovers")
+def idempotency_key_not_looked_up(patch: Patches) -> None:
+    patch.set(IdempotencyTable, "stored_result", lambda self, token, now_ms: None)
+
+
+@_bug("a full table drops its oldest idempotency keys", "deduplication by an LRU cache", "keyed failovers")
+def full_table_forgets_keys(patch: Patches) -> None:
+    def admit(self: IdempotencyTable, token: IdempotencyToken, now_ms: int) -> Any:
+        while getattr(result := original(self, token, now_ms), "reason", "") == Overloaded.reason:
+            self.write_segment(self.index.order[0], None)
+        return result
+
+    original = patch.set(IdempotencyTable, "admit", admit)
+
+
+@_bug("a split copies no idempotency keys, and no checksum is compared", "a child applies a retry", "keyed splits")
+def idempotency_keys_not_copied(patch: Patches) -> None:
+    def add(self: SplitCopyBatch, record_key: bytes, record: bytes) -> None:
+        if not record_key.startswith(layout.TABLE_IDEMPOTENCY):
+            original(self, record_key, record)
+
+    original = patch.set(SplitCopyBatch, "_add", add)
+    _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
 
 
 # --- Lost writes ------------------------------------------------------------------------------------------------------

@@ -14,13 +14,14 @@ import sys
 import time
 from collections import Counter as Tally
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 
 from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import (
     CACHE_SCENARIOS,
+    DAY_MS,
     LASTING_FAULTS,
     TARGETED_PLANS,
     caching,
@@ -49,6 +50,8 @@ SPECIAL_PLANS = (
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}
     | {"splits": splitting}
+    | {"keyed splits": lambda seed: replace(splitting(seed), idempotency_ttl_ms=DAY_MS)}
+    | {"keyed failovers": lambda seed: replace(targeted(seed, "failovers"), idempotency_ttl_ms=4_000)}
     | {f"caches {name}": lambda seed, name=name: caching(seed, name) for name in CACHE_SCENARIOS}
     | {"caches splits": lambda seed: with_caches(splitting(seed))}
     | {

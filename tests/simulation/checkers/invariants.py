@@ -89,7 +89,7 @@ class _CommittedLog:
     """The simulated time and the index of each acknowledgement that raised `acknowledged`, in ascending order."""
     leaders: dict[int, int] = field(default_factory=dict)
     states: dict[int, tuple[int, ...]] = field(default_factory=dict)
-    """For each applied index, the hash, revision, time and session count of the state there."""
+    """For each applied index, the hash, revision, time, session count and hash of idempotency keys of the state there."""
 
 
 class InvariantChecker:
@@ -271,6 +271,7 @@ class InvariantChecker:
             for check in self.on_applied:
                 check(machine)
             state = (machine.state_hash, machine.revision, machine.clock_ms, machine.session_count)
+            state += (machine.table.idempotency.index.hash,)
             if committed.states.setdefault(log.applied, state) != state:
                 self._fail(
                     "state hashes",

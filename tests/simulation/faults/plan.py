@@ -73,6 +73,8 @@ SPLIT_STEPS = (
 )
 """The steps of a split at which a fault may hit, as `SplitChecker` reports them."""
 HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+IDEMPOTENCY_SHARE = 0.4
 LASTING_FAULTS = (
     "none",
     "cannot send snapshots",
@@ -287,6 +289,8 @@ class Plan:
     """How many pages fit into each node's page cache, or 0 if all do."""
     drop_pages_ticks: int = 1
     """The mean number of ticks after which a node with `cached_pages` loses them all."""
+    idempotency_ttl_ms: int = 0
+    """The TTL of the keys of `workloads.idempotency`, or 0 without those clients. A day outlasts all jumps of clocks."""
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
@@ -398,6 +402,9 @@ def draw_plan(
         plan = replace(plan, no_room_until_ms=plan.safety_ms)
     if seed >= FIRST_FRESH_SEED and random.Random(f"is cold {seed}").random() < COLD_SHARE:
         plan = with_cold_pages(plan)
+    draw = random.Random(f"idempotency {seed}")
+    if seed >= FIRST_FRESH_SEED and draw.random() < IDEMPOTENCY_SHARE:
+        plan = replace(plan, idempotency_ttl_ms=draw.choice([1_000, 4_000, DAY_MS, DAY_MS]))
     return with_caches(plan) if caches else plan
 
 

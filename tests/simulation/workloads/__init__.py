@@ -11,6 +11,7 @@ Workloads for one feature, each with its own invariants:
 - `features`: their list, and the choice among them for a seed.
 - `eviction`: a small namespace that evicts.
 - `expiry`: keys with a TTL.
+- `idempotency`: writes that are repeated with idempotency keys.
 - `leases`: leases and locks.
 - `quotas`: namespaces with a limit on keys.
 - `redis_collections`: queues and hashes, through the Redis server.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.shard.request import Request
+from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Get, Operation, Result
 from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
@@ -50,7 +51,7 @@ class Feature:
         pause_ns = self.random.randint(1, most_ms) * NS_PER_MS
         self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
-    def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
+    def ask(self, operation: Operation, done: Callable[[Outcome], None], token: IdempotencyToken | None = None) -> None:
         """Sends `operation` once, through a random node, and calls `done` with the outcome. In a world with caching
         clients, one of their caches may answer a `Get` instead.
         """
@@ -64,6 +65,7 @@ class Feature:
             return
         node = self.random.choice(nodes)
         request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
+        request.idempotency = token
         sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
         self.world.after(TIMEOUT_NS + 100 * NS_PER_MS, sink.give_up, kind=EventKind.CLIENT)

@@ -13,6 +13,7 @@ from tests.simulation.workloads.client_cache.writers import CacheWriters
 from tests.simulation.workloads.eviction import EvictionWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.feature import Feature
+from tests.simulation.workloads.idempotency import IdempotencyWorkload
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
@@ -47,6 +48,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     """Returns the feature workloads of a plan. Each is drawn independently, so adding one does not change the
     others.
     """
+    if plan.idempotency_ttl_ms:
+        return [*features_of(replace(plan, idempotency_ttl_ms=0)), IdempotencyWorkload]
     if plan.caching_clients:
         return [*features_of(replace(plan, caching_clients=0)), CacheReaders, CacheWriters]
     if plan.calls_all_shards:
