@@ -154,6 +154,9 @@ class Pipeline:
             submit_ready()
 
         def answered(reply: Reply) -> None:
+            if isinstance(reply.result, GetResult) and node.generation == generation:
+                # What a read has seen is committed, and every later read must see it.
+                self.world.checker.written(node, reply.shard, reply.index)
             if not sequencer.on_reply(slot, reply):
                 self.world.checker.count("pipelined reads repeated")
             elif isinstance(reply.result, GetResult):
