@@ -290,7 +290,7 @@ class Plan:
     drop_pages_ticks: int = 1
     """The mean number of ticks after which a node with `cached_pages` loses them all."""
     idempotency_ttl_ms: int = 0
-    """The TTL of the keys of `workloads.idempotency`, or 0 without those clients. A day outlasts all jumps of clocks."""
+    """The TTL of idempotency keys, or 0 if no client uses them. A day outlasts all jumps of clocks."""
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 

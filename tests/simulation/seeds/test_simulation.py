@@ -18,10 +18,11 @@ from tests.simulation.faults.plan import (
     targeted,
 )
 from tests.simulation.run import run
-from tests.simulation.search import assert_caught
+from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.shrink import shrink
 from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
+from tests.simulation.zoo_run import SPECIAL_PLANS
 
 SEEDS = range(1000, 1060)
 """The seeds that the tests run. Each takes a few seconds."""
@@ -164,6 +165,28 @@ def test_a_bug_ends_with_its_block() -> None:
             pass
     assert before.trace_hash == run(12).trace_hash
     assert [] == before.problems
+
+
+# --- Idempotency keys ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plan", "event"), [("keyed splits", "repeats after a split"), ("keyed failovers", "refused by a full table")]
+)
+def test_a_write_with_a_key_is_applied_once(plan: str, event: str) -> None:
+    """Repeated writes get their first result while shards are split, leaders change, and tables are full."""
+    assert_passes_with({f"idempotency: {event}": 5, "idempotency: repeats": 5}, SPECIAL_PLANS[plan])
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    "bug", ["idempotency_key_not_looked_up", "full_table_forgets_keys", "idempotency_keys_not_copied"]
+)
+def test_broken_idempotency_keys_are_caught(bug: str) -> None:
+    """Each deliberate bug in idempotency keys applies a write twice."""
+    assert_caught(bug, SPECIAL_PLANS[BUGS[bug].habitat], by="idempotency: applied twice")
 
 
 # --- What a failure prints -----------------------------------------------------------------------------------------

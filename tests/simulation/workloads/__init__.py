@@ -2,8 +2,7 @@
 
 Workloads that any seed may run:
 - `clients`: gets, puts and stale reads, recorded for the linearizability check.
-- `counters`: increments that are retried under a session, and must count exactly once.
-- `pipelines`: several commands in flight under one session.
+- `exactly_once`: writes that are repeated under a session or with an idempotency key.
 - `operator`: joins nodes, moves replicas and transfers leaderships.
 
 Workloads for one feature, each with its own invariants:
@@ -11,7 +10,6 @@ Workloads for one feature, each with its own invariants:
 - `features`: their list, and the choice among them for a seed.
 - `eviction`: a small namespace that evicts.
 - `expiry`: keys with a TTL.
-- `idempotency`: writes that are repeated with idempotency keys.
 - `leases`: leases and locks.
 - `quotas`: namespaces with a limit on keys.
 - `redis_collections`: queues and hashes, through the Redis server.
