@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING
 from raftcache.errors import UnsupportedVersion
 from raftcache.ids import Index, NodeId, ShardId
 from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import TABLE_DATA, hash_of, table_end
+from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, hash_of
 from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
@@ -116,9 +117,11 @@ class DamageBudget:
         if machine not in self._lost_writes:
             return False
         memtable = machine.table.records
-        records = dict(memtable.stored.scan(TABLE_DATA, table_end(TABLE_DATA))) | memtable.frozen | memtable.active
+        records = dict(memtable.stored.scan(TABLE_DATA, None)) | memtable.frozen | memtable.active
         hashes = [hash_of(record) for key, record in records.items() if record and key.startswith(TABLE_DATA)]
-        return sum(hashes) != machine.state_hash
+        segments = {segment_hash(record) for key, record in records.items() if record and key[:1] == TABLE_IDEMPOTENCY}
+        indexed = {each.hash for each in machine.table.idempotency.index.segments.values()}
+        return sum(hashes) != machine.state_hash or segments != indexed
 
     def unrepaired(self) -> list[str]:
         """Returns a message for each replica with outdated keys, and each damaged log segment that still exists. A
