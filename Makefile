@@ -4,7 +4,7 @@
 # PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.14)
 # UV= make setup                            installs with pip even if uv is installed
 # PYTEST_ARGS="-k vote -x" make test        passes arguments to pytest
-# make sim NATIVE=1                         runs the compiled build; so do demo and jepsen. NATIVE=0 runs a benchmark interpreted
+# make sim NATIVE=1                         runs the compiled build; so do demo, jepsen and languages. NATIVE=0 runs a benchmark interpreted
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -142,9 +142,10 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
-CHECKS := test-long oldest newest test-release wheels redis-suites zoo sim fuzz jepsen flips power-cuts test-deploy
+CHECKS := test-long oldest newest test-release wheels redis-suites zoo sim fuzz jepsen languages flips power-cuts test-deploy
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
+OPTIONS_languages = NATIVE=1
 OPTIONS_jepsen = NODES=5 $(OPTIONS_sim)
 
 check-long: ## Run the checks that CI leaves out, and list those that failed (hours; needs root).
@@ -233,6 +234,10 @@ jepsen: native-tree ## Inject faults into real nodes, and check what the clients
 
 jepsen-doctor: native-tree ## List the faults that this machine can inject.
 	$(FAULT_SUITE) doctor --nodes $(NODES)
+
+# make languages CLIENTS=python,ruby         runs only these; also SEED= and GRPC_SERVER=. A missing toolchain fails the run
+languages: native-tree ## Run the Python, Node.js and Go clients and a Ruby stub under faults.
+	$(FAULT_SUITE) languages $(RUNS) $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER))
 
 # make flips N=100                           flips 100 bits, and does a fifth as much other damage; also SEED= and BUG=
 # make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults

@@ -22,7 +22,7 @@ jobs:
           - test-long redis-suites
           - oldest newest test-release wheels
           - zoo sim fuzz
-          - jepsen flips power-cuts
+          - jepsen languages flips power-cuts
           - test-deploy
     runs-on: ubuntu-24.04
     timeout-minutes: 350
@@ -44,8 +44,8 @@ jobs:
           sudo apt-get update
           grep -hv '^chromium' requirements/debian{,-check,-redis}.txt | xargs sudo apt-get install --yes --no-install-recommends
           sudo systemctl stop haproxy prometheus prometheus-redis-exporter redis-server
-          conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge micromamba
-          sudo ln -s "$RUNNER_TEMP/conda/bin/micromamba" /usr/local/bin/
+          conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge grpcurl micromamba
+          sudo ln -s "$RUNNER_TEMP/conda/bin/"{grpcurl,micromamba} /usr/local/bin/
       - name: Prepare for Ubuntu's Docker and for Debian trees
         if: matrix.checks == 'test-deploy'
         run: |

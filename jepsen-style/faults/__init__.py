@@ -1,7 +1,7 @@
 """Jepsen-style tests: injects faults into real nodes while clients work, and checks the history that the clients
 recorded.
 
-- `__main__`: the command line behind `make jepsen`, `make flips` and `make power-cuts`.
+- `__main__`: the command line behind `make jepsen`, `make languages`, `make flips` and `make power-cuts`.
 - `matrix`: runs many combinations of workload and nemesis within a time budget.
 - `runner`: one run, from the start of the cluster to the verdict.
 - `workloads`: what the clients do.
@@ -15,5 +15,6 @@ recorded.
 - `checkers`: decide whether a history is correct.
 - `report`: the HTML report of a run.
 - `campaigns`: one kind of fault many times on one cluster, with a table of the outcomes.
+- `languages`: the clients of all languages under one schedule of faults.
 - `doctor`: finds out which faults this machine can inject.
 """

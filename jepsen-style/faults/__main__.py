@@ -1,4 +1,4 @@
-"""The commands behind `make jepsen`, `make jepsen-doctor`, `make flips` and `make power-cuts`.
+"""The commands behind `make jepsen`, `make jepsen-doctor`, `make languages`, `make flips` and `make power-cuts`.
 
 Exit status: 0 all runs ok; 1 a violation; 2 something could not be judged.
 """
@@ -15,6 +15,9 @@ from faults import doctor, matrix
 from faults.campaigns.results import PUBLISHED
 from faults.campaigns.rounds import CAMPAIGNS
 from faults.campaigns.runner import run_campaign
+from faults.checkers import combine
+from faults.languages.programs import DEFAULT_PROGRAMS, PROGRAMS
+from faults.languages.runner import LanguagesPlan, run_languages
 from faults.nemeses import NEMESES
 from faults.runner import CHAOS, GRPC_SERVERS, NONE
 from faults.system import namespace
@@ -27,7 +30,8 @@ def main() -> int:
     arguments = _arguments()
     if getattr(arguments, "bug", "") and BUILD == "compiled":
         sys.exit("a deliberate bug replaces methods, which compiled code ignores: leave NATIVE=1 out")
-    namespace.enter()
+    if arguments.command != "languages":  # It mounts and filters nothing, and npm needs the network.
+        namespace.enter()
     namespace.inside()
     if arguments.command == "doctor":
         print(doctor.report(arguments.nodes))
@@ -36,6 +40,10 @@ def main() -> int:
     folder = Path(arguments.folder) / time.strftime(f"%Y-%m-%d-%H%M%S-{seed}")
     if arguments.command in CAMPAIGNS:
         return _campaign(arguments, folder.with_name(f"{folder.name}-{arguments.command}"))
+    if arguments.command == "languages":
+        programs = [PROGRAMS[name] for name in _chosen(arguments.clients, [*PROGRAMS], "client")]
+        folder = folder.with_name(f"{folder.name}-languages")
+        return _languages(LanguagesPlan(programs or DEFAULT_PROGRAMS, seed, folder, arguments.grpc_server))
     return matrix.run_matrix(
         matrix.Request(
             minutes=arguments.minutes,
@@ -63,6 +71,15 @@ def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
     return matrix.VIOLATION if results.problems else matrix.OK
 
 
+def _languages(plan: LanguagesPlan) -> int:
+    facts = uvloop.run(run_languages(plan, lambda text: print(text, flush=True)))
+    print("\n" + ", ".join(f"{name}: {count:,}" for name, count in facts.counts.items()))
+    for verdict in facts.verdicts:
+        print(f"{verdict.kind:10}{verdict.checker:24}{verdict.reason}")
+    print(f"seed {plan.seed}, {BUILD} build; everything is in {plan.folder}")
+    return {"ok": matrix.OK, "violation": matrix.VIOLATION, "unknown": matrix.UNKNOWN}[combine(facts.verdicts).kind]
+
+
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m faults", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
@@ -81,6 +98,11 @@ def _arguments() -> argparse.Namespace:
         choices=["", *GRPC_SERVERS],
         help="the gRPC server of all nodes; by default each seed draws one",
     )
+    languages = commands.add_parser("languages", help="run the clients of all languages under faults")
+    languages.add_argument("--clients", help=f"comma-separated names: {', '.join(PROGRAMS)}")
+    languages.add_argument("--seed", type=int)
+    languages.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where its folder goes")
+    languages.add_argument("--grpc-server", default="http2", choices=GRPC_SERVERS)
     look = commands.add_parser("doctor", help="list the faults that this machine can inject")
     look.add_argument("--nodes", type=int, default=3)
     for campaign in CAMPAIGNS.values():
