@@ -36,10 +36,11 @@ def test_plain_stubs_survive_a_failed_node(tmp_path: Path, grpc_server: str, mor
     assert verdict.ok, f"{verdict.reason} (everything is in {tmp_path})"
 
 
-@pytest.mark.parametrize("name", ["ruby"])
+@pytest.mark.parametrize("name", ["nodejs", "go", "ruby"])
 def test_a_missing_toolchain_does_not_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """The run names the client that it could not test."""
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("tests.framework.golang.GO", None)
     verdict = outcome(LanguagesPlan([PROGRAMS["python"], PROGRAMS[name]], 1, tmp_path))
     assert "unknown" == verdict.kind
     assert f"NOT TESTED: {name}" in verdict.reason

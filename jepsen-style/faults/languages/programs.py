@@ -1,5 +1,6 @@
 """The drivers that exist, and how each is built."""
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,6 +11,8 @@ from typing import Literal
 import pytest
 
 from faults.system.processes import PACKAGE_ROOT, PROJECT_ROOT
+from tests.framework.golang import build_go_program
+from tests.framework.processes.nodejs import nodejs_project
 from tests.framework.processes.programs import ruby_grpc_plugin
 
 SOURCES = PACKAGE_ROOT / "drivers"
@@ -45,6 +48,16 @@ def _python(_folder: Path) -> list[str | Path]:
     return [sys.executable, SOURCES / "client.py"]
 
 
+def _nodejs(folder: Path) -> list[str | Path]:
+    if not (shutil.which("node") and shutil.which("npm")):
+        raise FileNotFoundError("node or npm is not installed")
+    return ["node", shutil.copy(SOURCES / "client.mjs", nodejs_project(folder))]
+
+
+def _go(folder: Path) -> list[str | Path]:
+    return [build_go_program(SOURCES / "client.go", folder)]
+
+
 def _grpcio(_folder: Path) -> list[str | Path]:
     return [sys.executable, SOURCES / "stub.py"]
 
@@ -57,6 +70,8 @@ def _ruby(folder: Path) -> list[str | Path]:
 
 DEFAULT_PROGRAMS = (
     Program("python", "library", _python),
+    Program("nodejs", "library", _nodejs),
+    Program("go", "library", _go),
     Program("ruby", "stub", _ruby),
     Program("ruby-control", "control", _ruby),
 )
