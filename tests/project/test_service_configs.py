@@ -28,3 +28,10 @@ def test_only_calls_that_are_safe_to_repeat_are_retried(file: str, safe: set[str
     repeating = [entry for entry in entries if entry.keys() & {"retryPolicy", "hedgingPolicy"}]
     assert safe == {name["method"] for entry in repeating for name in entry["name"]}
     assert all(float(entry["timeout"].removesuffix("s")) <= 120 for entry in repeating), "keys would be forgotten"
+
+
+@pytest.mark.parametrize("file", ["service_config.json", "service_config_reads.json"])
+def test_a_call_that_a_stopping_node_cancels_is_retried(file: str) -> None:
+    """The grpcio server cancels the calls that it has not dispatched when it stops. A fault run seldom hits that moment."""
+    policy = json.loads((TOP / "proto" / file).read_text())["methodConfig"][0]["retryPolicy"]
+    assert "CANCELLED" in policy["retryableStatusCodes"]
