@@ -14,7 +14,7 @@ from faults.languages.programs import GRPCIO_PROGRAMS, PROGRAMS, Program
 from faults.languages.runner import LanguagesPlan, run_languages
 from faults.languages.verdicts import check_errors, judge
 
-OTHER_FAULTS = ("partition-leader", "drain-leader", "clients-cut", "split-before-responses")
+OTHER_FAULTS = ("partition-leader", "stop-leader", "clients-cut", "split-before-responses")
 
 
 def outcome(plan: LanguagesPlan) -> Verdict:

@@ -392,14 +392,14 @@ class EntryApplier:
         """
         table, keys, count = self._keys, run.keys, len(run.keys)
         slots = slots_in(run.namespace, keys)
-        stamp, is_new = run.stamp, False
+        stamp, has_new_tokens = run.stamp, False
         session: ShardSession | None = None
         if self._accepts_all(run, slots):
             if stamp is None:
-                is_new = table.idempotency.admit_run(run.tokens, table.clock_ms)
+                has_new_tokens = table.idempotency.admit_run(run.tokens, table.clock_ms)
             else:
                 session = self._sessions.admit_run(stamp, count, index, position)
-        if session is None and not is_new:
+        if session is None and not has_new_tokens:
             singles: list[Result] = []
             yield from self.apply(run.commands(), index, position, singles)
             results.extend(singles)

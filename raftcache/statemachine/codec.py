@@ -29,7 +29,7 @@ from typing import Final
 from raftcache.dataclass_format import DataclassFormat
 from raftcache.formats import MalformedBytes, newer_version_error
 from raftcache.ids import Slot
-from raftcache.statemachine.idempotency.records import PREVIOUS_AT, TOKEN_BYTES, IdempotencyToken
+from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken, pack_run_tokens, unpack_run_tokens
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in
@@ -78,8 +78,8 @@ _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
 _IDEMPOTENT: Final = 0x20
 _RUN: Final = 0x01
-"""The flag of a `PutMany` whose puts are separate commands. They are numbered consecutively from its session stamp.
-Or the first has its token, and its key holds the part of each later token that differs.
+"""The flag of a `PutMany` that encodes a `PutRun`. Its stamp or token is that of the first put. In place of a key, it has
+the later tokens (`pack_run_tokens`).
 """
 
 _HEAD: Final = Struct(">BBhII")
@@ -161,9 +161,7 @@ def encode_batch(
                 if command.by_column:
                     puts = PutMany(command.keys, command.values, command.ttl_ms, command.namespace)
                     whole = Command(puts, SHARD_WIDE, command.stamp, command.tokens[0] if command.tokens else None)
-                    _encode_packed(
-                        parts, whole, _PACKED | _RUN, b"".join([each[:PREVIOUS_AT] for each in command.tokens[1:]])
-                    )
+                    _encode_packed(parts, whole, _PACKED | _RUN, pack_run_tokens(command.tokens))
                 else:
                     count += len(command.keys) - 1
                     _encode_run(parts, command)
@@ -201,7 +199,7 @@ def _is_simple(put: Put) -> bool:
     return not (put.conditions or put.return_previous or put.lease) and put.ttl_kind is TtlKind.FIXED
 
 
-def _encode_packed(parts: list[bytes], command: Command, flags: int, key: bytes = b"") -> None:
+def _encode_packed(parts: list[bytes], command: Command, flags: int, later_tokens: bytes = b"") -> None:
     """Appends `command` to `parts` in the general encoding, which serves all commands but plain puts."""
     body, stamp = encode_operation(command.operation), command.stamp
     tag = TAG_BY_OPERATION[type(command.operation)]
@@ -210,7 +208,7 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, key: bytes 
         flags, identity = flags | _IDEMPOTENT, command.idempotency
     elif stamp is not None:
         flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
-    parts += (_head(tag, flags, command.slot, len(key), len(body)), identity, key, body)
+    parts += (_head(tag, flags, command.slot, len(later_tokens), len(body)), identity, later_tokens, body)
 
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
@@ -285,13 +283,13 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if flags & _STAMPED:
                     own_stamp = SessionStamp(*_stamp_from(data, at))
                     at += 28
-                key, at = data[at : at + key_bytes], at + key_bytes
+                later_tokens, at = data[at : at + key_bytes], at + key_bytes
                 operation = decode_operation(data[at : at + value_bytes])
                 if tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
                     )
-                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags, key))
+                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags, later_tokens))
                 at += value_bytes
                 last = _NO_STAMP
     except (struct_error, IndexError) as error:
@@ -301,7 +299,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     return proposed_ms, commands
 
 
-def _as_flagged(command: Command, flags: int, key: bytes) -> Command | PutRun:
+def _as_flagged(command: Command, flags: int, later_tokens: bytes) -> Command | PutRun:
     """Applies a header's `flags` to the decoded `command`. A `PutMany` with the flag `_RUN` becomes a `PutRun`, in
     which each put has its own sequence number or token. Any other command is returned unchanged.
 
@@ -309,14 +307,14 @@ def _as_flagged(command: Command, flags: int, key: bytes) -> Command | PutRun:
     """
     operation, stamp, token = command.operation, command.stamp, command.idempotency
     options = flags & ~_STAMPED
-    if options == _PACKED and not key:
+    if options == _PACKED and not later_tokens:
         return command
     if options == _PACKED | _RUN and type(operation) is PutMany and command.slot == SHARD_WIDE:
-        if stamp and not key:
+        if stamp and not later_tokens:
             return put_run_of(operation, stamp)
-        if token and len(key) == (len(operation.keys) - 1) * PREVIOUS_AT:
-            run, shared = put_run_of(operation, None), token[PREVIOUS_AT:]
-            run.tokens = [token] + [key[at : at + PREVIOUS_AT] + shared for at in range(0, len(key), PREVIOUS_AT)]
+        run = put_run_of(operation, None)
+        run.tokens = unpack_run_tokens(token, later_tokens) if token else []
+        if 0 < len(run.tokens) == len(run.keys):
             return run
     raise MalformedBytes(f"a {type(operation).__name__} for slot {command.slot} cannot have the flags {flags:#x}")
 

@@ -46,7 +46,7 @@ async def _split_before_responses(context: NemesisContext) -> AsyncIterator[str]
 
 
 @contextlib.asynccontextmanager
-async def _drain_leader(context: NemesisContext) -> AsyncIterator[str]:
+async def _stop_leader(context: NemesisContext) -> AsyncIterator[str]:
     node = await context.leader()
     if status := await node.stop():
         raise RuntimeError(f"{node.name} ended with {status} after SIGTERM")
@@ -58,13 +58,13 @@ async def _drain_leader(context: NemesisContext) -> AsyncIterator[str]:
 FAULTS = {name: each.inject for name, each in NEMESES.items()} | {
     "kill-before-responses": _kill_before_responses,
     "split-before-responses": _split_before_responses,
-    "drain-leader": _drain_leader,
+    "stop-leader": _stop_leader,
 }
 _KILLS = ("kill-leader", "kill-before-responses")
 SCHEDULE = (
     *(*_KILLS, "partition-leader"),
     *(*_KILLS, "pause-leader", "split-before-responses"),
     *(*_KILLS, "clients-cut"),
-    *(*_KILLS, "drain-leader"),
+    *(*_KILLS, "stop-leader"),
     *(*_KILLS, "partition-leader"),
 )

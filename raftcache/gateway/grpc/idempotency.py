@@ -37,8 +37,8 @@ class IdempotentCall:
         hashed = b" ".join([key, call.method.encode(), call.message])
         self._request_hash: bytes = sha256(hashed).digest()[:REQUEST_HASH_BYTES]
 
-    def add_token(self, write: Request, position: int = 0, previous: bytes = NO_PREVIOUS) -> bytes:
-        """Gives the write at `position` of the call its token, and returns the token's key hash.
+    def make_idempotent(self, write: Request, position: int = 0, previous: bytes = NO_PREVIOUS) -> bytes:
+        """Sets `Request.idempotency` for the write at `position` of the call, and returns its key hash.
 
         Raises: `InvalidRequest` if the write has a session stamp.
         """
@@ -74,7 +74,7 @@ class IdempotentBatch(IdempotentCall):
                     "would see that write: use `return_previous`, or a transaction"
                 )
         previous = self._last_writes.get(request.slot, NO_PREVIOUS)
-        self._last_writes[request.slot] = self.add_token(request, position, previous)
+        self._last_writes[request.slot] = self.make_idempotent(request, position, previous)
 
 
 def check_idempotency_key(key: bytes) -> None:

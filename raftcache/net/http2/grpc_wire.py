@@ -141,7 +141,7 @@ class RequestHead:
     """The status with which the call must be refused because of its headers, or None if they are acceptable."""
     cluster: str = ""
     """The id of the cluster that the call is meant for, or empty if the caller names none."""
-    is_retry: bool = False
+    has_previous_attempts: bool = False
 
 
 def parse_request_head(headers: HeaderList) -> RequestHead:
@@ -150,7 +150,7 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
     """
     path = content_type = timeout = b""
     method = cluster = b""
-    encoding, is_retry = b"identity", False
+    encoding, has_previous_attempts = b"identity", False
     for name, value in headers.fields:
         if name == b":path":
             path = value
@@ -165,13 +165,13 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
         elif name == CLUSTER_FIELD:
             cluster = value
         elif name == PREVIOUS_ATTEMPTS_FIELD:
-            is_retry = value != b"0"
+            has_previous_attempts = value != b"0"
     head = RequestHead(
         path.decode("ascii", "replace"),
         encoding == b"gzip",
         headers.fields,
         cluster=cluster.decode("ascii", "replace"),
-        is_retry=is_retry,
+        has_previous_attempts=has_previous_attempts,
     )
     if headers.too_large:
         head.error = ErrorStatus(RESOURCE_EXHAUSTED, "the request's metadata is too large")

@@ -218,7 +218,7 @@ class _PartialReplay:
             self._exhausted.add(operation.namespace)
         if not (self._state.has_metadata and self._is_certain(operation, written) and self._is_trusted(command)):
             if command.idempotency is not None:
-                self._state.has_idempotency_keys = False
+                self._state.has_all_idempotency_keys = False
             replies = operation.replies if isinstance(operation, OptimisticCommit) else []
             for each in [*filter(None, [stamp]), *(each for each, _ in replies)]:
                 # The session must still see the stamp, because it acknowledges earlier sequence numbers.
@@ -264,7 +264,7 @@ class _PartialReplay:
         lost, or if the replay has skipped a command with the same stamp.
         """
         if (stamp := command.stamp) is None:
-            return command.idempotency is None or self._state.has_idempotency_keys
+            return command.idempotency is None or self._state.has_all_idempotency_keys
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
 
     def _execute(self, commands: list[Command]) -> list[Result]:

@@ -111,7 +111,7 @@ class SalvagedState:
     """Whether nothing is missing, so that replaying the log has the same results as it had on the replicas."""
     has_metadata: bool = True
     """Whether the shard's clock, slots and namespaces are those of the checkpoint, and not substitutes."""
-    has_idempotency_keys: bool = True
+    has_all_idempotency_keys: bool = True
     """Whether the state has all idempotency keys that the replicas had, so that it recognizes the same retries."""
     leased_keys: set[bytes] = field(default_factory=set)
     """The stored keys that were left out because they had a lease. A restore never keeps leased keys."""
@@ -267,7 +267,7 @@ class _CheckpointSalvage:
         is_first = checkpoint.index == FIRST_INDEX and shard in metadata.shards
         has_results = is_first or (stored is not None and stored.idempotency_hash == self._idempotency_hash())
         is_exact = not slots and has_results and (has_sessions or is_first)
-        result = SalvagedState(loss, is_exact, stored is not None or is_first, has_idempotency_keys=has_results)
+        result = SalvagedState(loss, is_exact, stored is not None or is_first, has_all_idempotency_keys=has_results)
         if not has_sessions:
             self._delete_where(lambda *_: True, TABLE_SESSIONS)
         if not has_results:

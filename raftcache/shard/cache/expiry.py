@@ -204,5 +204,5 @@ class KeyExpirer:
 
 
 def _has_expired_results(machine: StateMachine, now_ms: int) -> bool:
-    """Returns whether idempotency keys have expired a while ago. Any log entry removes some, so the shard is idle."""
+    """Returns whether idempotency keys have expired a while ago. Only an idle shard keeps them this long."""
     return machine.table.idempotency.index.expiry_ms + PROPOSE_TIME_EVERY_MS <= now_ms

@@ -7,7 +7,14 @@ from array import array
 from bisect import bisect_left, insort
 from typing import Final
 
-from raftcache.statemachine.idempotency.records import HEAD_BYTES, HEADS_AT, KEY_ID_BYTES, segment_hash, u32_at
+from raftcache.statemachine.idempotency.records import (
+    HEAD_BYTES,
+    HEADS_AT,
+    KEY_ID_BYTES,
+    segment_hash,
+    u32_at,
+    write_count,
+)
 
 NEVER_MS: Final = 1 << 61
 PARTITIONS: Final = 256
@@ -93,7 +100,7 @@ class IdempotencyIndex:
             insort(self.order, key)
             self.expiry_ms = min(self.expiry_ms, segment.expiry_ms)
             self._partitions = self._partitions or [_Partition([]) for _ in range(PARTITIONS)]
-        size, end = 0, HEADS_AT + record[1] * HEAD_BYTES
+        size, end = 0, HEADS_AT + write_count(record) * HEAD_BYTES
         for at in range(HEADS_AT + segment.count * HEAD_BYTES, end, HEAD_BYTES):
             self._add_item(record[at : at + KEY_ID_BYTES], segment.number)
             user, size = u32_at(record, at), size + u32_at(record, at + KEY_ID_BYTES)
@@ -102,7 +109,7 @@ class IdempotencyIndex:
                 self.bytes_by_user[user] = self.bytes_by_user.get(user, 0) + size
                 self.used_bytes, size = self.used_bytes + size, 0
         self.hash ^= segment.hash
-        segment.count, segment.hash = record[1], segment_hash(record)
+        segment.count, segment.hash = write_count(record), segment_hash(record)
         self.hash ^= segment.hash
 
     def _add_item(self, key_id: bytes, number: int) -> None:

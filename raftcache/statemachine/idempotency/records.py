@@ -50,7 +50,7 @@ def make_token(
     user: UserId, key_hash: bytes, request_hash: bytes, limits: LimitsSection, previous: bytes = NO_PREVIOUS
 ) -> IdempotencyToken:
     """Returns a write's token. `previous` is the key hash of a write that must be applied before it."""
-    # A split sends a segment in one frame, which has room for `batch_bytes_max`.
+    # A split sends a segment in one frame, which has room for a result of `batch_bytes_max`.
     ttl_ms, bytes_max, result_bytes_max = (
         limits.idempotency_ttl_ms,
         limits.idempotency_bytes_max,
@@ -64,6 +64,23 @@ def can_share_run(first: IdempotencyToken, other: IdempotencyToken) -> bool:
     return first[PREVIOUS_AT:] == other[PREVIOUS_AT:]
 
 
+def pack_run_tokens(tokens: list[IdempotencyToken]) -> bytes:
+    """Returns the key ids and request hashes of all tokens of a run but the first."""
+    return b"".join([each[:PREVIOUS_AT] for each in tokens[1:]])
+
+
+def unpack_run_tokens(first: IdempotencyToken, packed: bytes) -> list[IdempotencyToken]:
+    """Returns all tokens of a run, or none if `packed` is cut short."""
+    shared = first[PREVIOUS_AT:]
+    later = [packed[at : at + PREVIOUS_AT] + shared for at in range(0, len(packed), PREVIOUS_AT)]
+    return [] if len(packed) % PREVIOUS_AT else [first, *later]
+
+
+def write_count(segment: bytes) -> int:
+    """Returns the number of writes in a segment's record."""
+    return segment[1]
+
+
 def segment_key(expiry_ms: int) -> bytes:
     """Returns the record key of the segment that expires at this shard time."""
     return TABLE_IDEMPOTENCY + expiry_ms.to_bytes(8)
@@ -71,7 +88,7 @@ def segment_key(expiry_ms: int) -> bytes:
 
 def with_results(key: bytes, segment: bytes, tokens: list[IdempotencyToken], results: list[bytes], lo: int) -> bytes:
     """Returns the record `segment`, which is stored under `key`, with as many of the writes from `lo` on as it takes."""
-    count, size = segment[1], len(segment)
+    count, size = write_count(segment), len(segment)
     bodies_at = HEADS_AT + count * HEAD_BYTES
     heads, bodies = [b"", segment[HEADS_AT:bodies_at]], [segment[bodies_at:-HASH_BYTES]]
     while lo < len(tokens) and size < SEGMENT_BYTES:
@@ -86,7 +103,7 @@ def with_results(key: bytes, segment: bytes, tokens: list[IdempotencyToken], res
 
 def body_of(segment: bytes, key_id: bytes) -> bytes | None:
     """Returns the body that the record `segment` has for `key_id`, or None."""
-    begin = heads_end = HEADS_AT + segment[1] * HEAD_BYTES
+    begin = heads_end = HEADS_AT + write_count(segment) * HEAD_BYTES
     for at in range(HEADS_AT, heads_end, HEAD_BYTES):
         end = begin + u32_at(segment, at + KEY_ID_BYTES) - HEAD_BYTES
         if segment[at : at + KEY_ID_BYTES] == key_id:
@@ -97,7 +114,7 @@ def body_of(segment: bytes, key_id: bytes) -> bytes | None:
 
 def without_bodies(segment: bytes) -> bytes:
     """Returns a segment's record cut down to its heads and its checksum."""
-    return segment[: HEADS_AT + segment[1] * HEAD_BYTES] + segment[-HASH_BYTES:]
+    return segment[: HEADS_AT + write_count(segment) * HEAD_BYTES] + segment[-HASH_BYTES:]
 
 
 def u32_at(data: bytes, at: int) -> int:

@@ -3,7 +3,7 @@
 Rules of this file:
 - A key belongs to its user, and is never removed before its TTL is over. A full table refuses new keys instead.
 - A user may take only as many bytes as are still free (Choudhury and Hahne, "Dynamic queue length thresholds"). So one
-  user fills at most half of the table, and there is always room for another.
+  user fills half of the table, plus one result, and leaves the rest to others.
 - Keys belong to the shard and not to a slot. Both children of a split get all of them.
 """
 
@@ -15,6 +15,7 @@ from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, Overloa
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.records import (
     EMPTY_SEGMENT,
+    HEAD_BYTES,
     KEY_ID_BYTES,
     LIMITS,
     LIMITS_AT,
@@ -29,13 +30,14 @@ from raftcache.statemachine.idempotency.records import (
     segment_key,
     u32_at,
     with_results,
+    write_count,
 )
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import TABLE_IDEMPOTENCY, is_sealed
-from raftcache.statemachine.model.result_codec import decode_cached_result
+from raftcache.statemachine.model.result_codec import decode_cached_result, encode_revisions
 from raftcache.statemachine.model.results import Failure, Result
 
-PUT_BYTES: Final = 43
+PUT_BYTES: Final[int] = HEAD_BYTES + REQUEST_HASH_BYTES + len(encode_revisions(0, 1)[0])
 """The bytes that the table stores for a plain put."""
 EXPIRED_PER_ENTRY: Final = 128
 """The most segments that one log entry removes. That takes about a millisecond."""
@@ -121,7 +123,7 @@ class IdempotencyTable:
                 key, segment = segment_key(expiry_ms), EMPTY_SEGMENT
             grown = with_results(key, segment, tokens, encoded, stored)
             self.write_segment(key, grown)
-            stored += grown[1] - segment[1]
+            stored += write_count(grown) - write_count(segment)
 
     def lookups(self, tokens: list[IdempotencyToken]) -> list[bytes]:
         """Returns the keys of the records that admitting these writes and storing their results may read."""

@@ -48,7 +48,7 @@ def encode_cached_result(result: Result) -> bytes:
 
 
 def encode_revisions(first: int, count: int) -> list[bytes]:
-    """Is `encode_cached_result` for plain writes with consecutive revisions."""
+    """Returns what `encode_cached_result` would for plain writes with consecutive revisions."""
     pack = _PLAIN.pack
     return [pack(revision) for revision in range(first, first + count)]
 

@@ -159,7 +159,7 @@ class Http2Call:
     @property
     def is_retry(self) -> bool:
         """See `GrpcCall.is_retry`."""
-        return self.head.is_retry and self.stream.idempotency_key is not None
+        return self.head.has_previous_attempts and self.stream.idempotency_key is not None
 
     def send_error(self, error_status: ErrorStatus) -> None:
         """Ends the call with an error status and no message (a trailers-only response)."""
@@ -288,9 +288,8 @@ class UnaryCall(Http2Call):
         """Dispatches the complete request, or fails the call if the node is at an in-flight limit."""
         server, deadline_ns = self.connection.server, self.deadline_ns
         if self.stream.idempotency_key is not None:
-            deadline_ns = min(
-                deadline_ns, self.expires_ns
-            )  # However long the node pauses, it must not outlive its key.
+            # However long the node pauses, the call must end before its key can expire.
+            deadline_ns = min(deadline_ns, self.expires_ns)
         call = GrpcCall(self.head.method, message, deadline_ns, self, self, self.stream.idempotency_key, self.is_retry)
         overloaded = call.admit(server.clients)
         if overloaded is not None:
