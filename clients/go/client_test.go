@@ -85,7 +85,7 @@ func scripted(t *testing.T, script func(int32, grpc.ServerStream) error) *Client
 }
 
 func refuse(call grpc.ServerStream, reason string, retryable bool) error {
-	call.SetTrailer(metadata.Pairs("raftcache-reason", reason, "raftcache-definite", "true", "raftcache-retryable", fmt.Sprint(retryable)))
+	call.SetTrailer(metadata.Pairs("raftcache-reason", reason, "raftcache-definite", "true", "raftcache-transient", fmt.Sprint(retryable)))
 	return status.Error(codes.Aborted, "refused")
 }
 

@@ -69,22 +69,14 @@ func newError(reason Reason, format string, args ...any) *Error {
 }
 
 func errorFromDetail(detail *pb.ErrorDetail) *Error {
-	reason := Reason(detail.Reason)
-	retryable := detail.Retryable
-	switch reason {
-	case ErrOutcomeUnknown, "DEADLINE_EXPIRED", "IDENTITY_MISMATCH", "CORRUPTION": // These concern one attempt or one node.
-		retryable = true
-	}
-	return &Error{Reason: reason, Message: detail.Message, Definite: detail.Definite, retryable: retryable}
+	return &Error{Reason: Reason(detail.Reason), Message: detail.Message, Definite: detail.Definite, retryable: detail.Retryable}
 }
 
 func errorFromStatus(err error, trailer metadata.MD) *Error {
 	field := func(name string) string { return strings.Join(trailer.Get("raftcache-"+name), "") }
 	message := status.Convert(err).Message()
 	if reason := field("reason"); reason != "" {
-		return errorFromDetail(&pb.ErrorDetail{
-			Reason: reason, Message: message, Definite: field("definite") == "true", Retryable: field("retryable") == "true",
-		})
+		return &Error{Reason: Reason(reason), Message: message, Definite: field("definite") == "true", retryable: field("transient") == "true"}
 	}
 	switch status.Code(err) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Unknown:

@@ -1,6 +1,7 @@
 """The service configs in `proto/` fit the protocol. `jepsen-style/tests/test_languages.py` tries them under faults."""
 
 import json
+import re
 
 import pytest
 
@@ -35,3 +36,11 @@ def test_a_call_that_a_stopping_node_cancels_is_retried(file: str) -> None:
     """The grpcio server cancels the calls that it has not dispatched when it stops. A fault run seldom hits that moment."""
     policy = json.loads((TOP / "proto" / file).read_text())["methodConfig"][0]["retryPolicy"]
     assert "CANCELLED" in policy["retryableStatusCodes"]
+
+
+def test_the_page_shows_the_channel_options_that_are_tested() -> None:
+    """Both stubs of `make languages` have them."""
+    paths = ("docs/using/other-languages.md", "jepsen-style/drivers/stub.rb", "jepsen-style/drivers/stub.py")
+    page, *drivers = [re.findall(r'"(grpc\.\S+)"(?: =>|:) (\d+)', (TOP / path).read_text()) for path in paths]
+    assert page
+    assert [page, page] == drivers

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Metadata } from "@grpc/grpc-js";
 
 import { Endpoint } from "./endpoint.js";
-import { cancelled, closed, isTransient, RaftCacheError } from "./errors.js";
+import { cancelled, closed, RaftCacheError } from "./errors.js";
 import { checkRequest, decode, encode, methods } from "./messages.js";
 import { Semaphore } from "./semaphore.js";
 import { parseUrl } from "./url.js";
@@ -23,7 +23,7 @@ const UNLIMITED = ["KeepAlive", "RevokeLease", "ObserveLock"];
 const REPLY_BYTES_MAX = 2 ** 30;
 const READS = ["Get", "TimeToLive", "Scan", "RandomKey", "GetLease", "ObserveLock", "ShardMap"];
 /** These writes are safe to repeat without a key. So leases can be renewed and revoked even if the table of keys is full. */
-const IDEMPOTENT_WRITES = ["KeepAlive", "RevokeLease", "DeleteRange"];
+const REPEATABLE_WRITES = ["KeepAlive", "RevokeLease", "DeleteRange"];
 
 /** Returns a function that gives the milliseconds since now. The wall clock counts the time of a suspended machine too. */
 export function stopwatch() {
@@ -37,6 +37,8 @@ export const pause = (ms, signal) => sleep(Math.max(ms, 0), undefined, { signal 
 export class Cluster {
   #url;
   #authorization;
+  /** The cluster's id. With it, another cluster that takes over an address refuses the calls. */
+  #id;
   #endpoints;
   #turn = randomInt(2 ** 16);
   /** The abort controllers of the calls in progress. */
@@ -59,7 +61,7 @@ export class Cluster {
     if (methods[method].resolvedRequestType.fields.namespace) request.namespace ??= this.namespace;
     const data = encode(method, request);
     const isWrite = !READS.includes(method);
-    const key = isWrite && !IDEMPOTENT_WRITES.includes(method) && randomUUID();
+    const key = isWrite && !REPEATABLE_WRITES.includes(method) && randomUUID();
     const attempt = (endpoint, options) => {
       if (key) options.metadata.set("idempotency-key", key);
       // Scans keep the default, which bounds their pages.
@@ -94,15 +96,24 @@ export class Cluster {
         if (authorization) metadata.set("authorization", authorization);
         if (unknownAttempts > 0) metadata.set("grpc-previous-rpc-attempts", String(unknownAttempts));
         const options = { metadata, timeoutMs: Math.min(attemptTimeoutMs, timeoutMs - startMs), signal: controller.signal };
-        let endpoint;
+        let [endpoint, isSent] = [undefined, false];
         try {
           if (controller.signal.aborted || startMs >= timeoutMs) continue;
           endpoint = this.#pick();
-          if (endpoint) return await attempt(endpoint, options);
+          if (endpoint && !this.#id) {
+            const map = await endpoint.unary("/raftcache.v1.KvService/ShardMap", Buffer.alloc(0), options);
+            this.#id ??= String(decode("ShardMap", map).cluster);
+            continue;
+          }
+          if (endpoint) {
+            metadata.set("raftcache-cluster", this.#id);
+            isSent = true;
+            return await attempt(endpoint, options);
+          }
         } catch (error) {
-          if (isWrite && !error.definite) unknownAttempts += 1;
+          if (isWrite && isSent && !error.definite) unknownAttempts += 1;
           if (controller.signal.aborted) continue;
-          if (!isTransient(error) && !this.#hasNewSecret(error, authorization)) throw error;
+          if (!error.retryable && !this.#hasNewSecret(error, authorization)) throw error;
           if (error.reason === "UNAVAILABLE") endpoint.suspect();
           // The request may just need longer, for example for a large value.
           if (elapsed() - startMs > 0.9 * attemptTimeoutMs) attemptTimeoutMs = Math.min(1.5 * attemptTimeoutMs, WRITE_MS_MAX);

@@ -12,7 +12,6 @@ import { closed, fromGrpc } from "./errors.js";
 
 const CHECK_INTERVAL_MS = 250;
 const CHECK_TIMEOUT_MS = 2_000;
-/** Nodes allow a ping every 5 s. */
 const KEEPALIVE_MS = 10_000;
 /** A serialised `grpc.health.v1.HealthCheckResponse` with the status SERVING. */
 const SERVING = Buffer.from([8, 1]);

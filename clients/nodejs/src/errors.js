@@ -18,17 +18,12 @@ export class RaftCacheError extends Error {
 export function fromGrpc(error) {
   const trailer = (name) => error.metadata?.get(`raftcache-${name}`)[0];
   if (trailer("reason")) {
-    const facts = { definite: trailer("definite") === "true", retryable: trailer("retryable") === "true" };
+    const facts = { definite: trailer("definite") === "true", retryable: trailer("transient") === "true" };
     return new RaftCacheError(trailer("reason"), error.details, facts);
   }
   const retryable = TRANSIENT.includes(error.code);
   return new RaftCacheError(retryable ? "UNAVAILABLE" : "INTERNAL", error.message, { definite: false, retryable });
 }
 
-/** Returns whether another attempt may succeed, provided that the request is safe to repeat. */
-export function isTransient({ reason, retryable }) {
-  return retryable || ["OUTCOME_UNKNOWN", "DEADLINE_EXPIRED", "CORRUPTION"].includes(reason);
-}
-
 export const cancelled = (signal) => new RaftCacheError("CANCELLED", "the call was aborted", { cause: signal.reason });
-export const closed = () => new RaftCacheError("CLOSED", "the client is closed");
+export const closed = () => new RaftCacheError("CLIENT_CLOSED", "the client is closed");

@@ -22,7 +22,7 @@ export class Client implements AsyncDisposable {
   watch(options?: WatchOptions): Promise<Watch>;
   /** Grants a lease for the keys in the slot of `key`, and renews it until it is revoked or lost. */
   lease(key: Bytes, options?: LeaseOptions): Promise<Lease>;
-  /** Waits for a lock until `signal` is aborted. `timeoutMs` limits each request, and not the wait. */
+  /** Waits for a lock until `signal` is aborted. `timeoutMs` limits only the request that joins its queue. */
   lock(name: Bytes, options?: LockOptions): Promise<Lock>;
   /** Acquires a lock, or returns undefined if it is held. */
   tryLock(name: Bytes, options?: LockOptions): Promise<Lock | undefined>;
@@ -35,7 +35,7 @@ export class Client implements AsyncDisposable {
 
 export class RaftCacheError extends Error {
   constructor(reason: string, message: string, options?: { definite?: boolean; retryable?: boolean; cause?: unknown });
-  /** A reason from docs/using/errors.md, or `CANCELLED` after an abort, or `CLOSED`. */
+  /** A reason from docs/using/errors.md, or `CANCELLED` after an abort, or `CLIENT_CLOSED`. */
   readonly reason: string;
   /** Whether the call certainly had no effect. If not, the write may be applied once, now or later. */
   readonly definite: boolean;

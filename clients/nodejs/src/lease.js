@@ -3,7 +3,7 @@
 import { setMaxListeners } from "node:events";
 
 import { pause, stopwatch } from "./cluster.js";
-import { cancelled, RaftCacheError } from "./errors.js";
+import { cancelled, closed, RaftCacheError } from "./errors.js";
 
 const TTL_MS = 15_000;
 /** The part of its TTL for which a lease is trusted, counted from when its last successful renewal was sent. */
@@ -38,7 +38,7 @@ class Lease {
       setMaxListeners(0, lease.#ended.signal);
       try {
         const response = await abortable(lease.#granted, signal);
-        lease.#ended.signal.throwIfAborted();
+        if (lease.#ended.signal.aborted) throw closed();
         lease.id = response.lease;
         if (lease.id && lease.#sinceRenewal() < lease.#ttlMs / 2) {
           lease.#keepAlive();
@@ -61,7 +61,7 @@ class Lease {
   }
 
   revoke(options) {
-    this.#ended.abort(new RaftCacheError("CLOSED", "the lease was revoked, or its client was closed"));
+    this.#ended.abort(new RaftCacheError("CANCELLED", "the lease was revoked, or its client was closed"));
     return (this.#revoked ??= this.#sendRevoke(options));
   }
 
@@ -117,18 +117,21 @@ export async function grantLease(cluster, cleanups, request) {
 
 /** Waits for a lock. With `request.ifFree`, it returns undefined if the lock is held. */
 export async function acquireLock(cluster, cleanups, request) {
-  const { name, namespace, signal, timeoutMs } = request;
-  const observe = { name, namespace, signal, timeoutMs, waitMs: OBSERVE_MS };
+  const { name, namespace, signal } = request;
+  const observe = { name, namespace, signal, timeoutMs: Infinity, waitMs: OBSERVE_MS };
   observe.attemptTimeoutMs = cluster.attemptTimeoutMs + OBSERVE_MS;
   for (;;) {
     let { lease, token } = await Lease.grant(cluster, cleanups, "Lock", request);
     if (!lease && request.ifFree) return undefined;
-    if (!lease) throw new RaftCacheError("OVERLOADED", "the queue of the lock is full", { retryable: true });
+    if (!lease) {
+      await pause(OBSERVE_MS, signal); // The queue is full.
+      continue;
+    }
     try {
       for (let claim = lease.id; claim && !token && !lease.signal.aborted; ) {
         ({ lease: claim, token } = await cluster.call("ObserveLock", { ...observe, lease: claim }));
       }
-      if (lease.signal.reason?.reason === "CLOSED") throw lease.signal.reason;
+      if (lease.signal.reason?.reason === "CANCELLED") throw closed();
     } catch (error) {
       abandon(lease);
       throw error;

@@ -3,7 +3,7 @@
 // It reads only when its consumer asks for an event, so gRPC's flow control holds the node back.
 
 import { pause } from "./cluster.js";
-import { cancelled, fromGrpc, isTransient, RaftCacheError } from "./errors.js";
+import { cancelled, fromGrpc, RaftCacheError } from "./errors.js";
 import { decode, encode } from "./messages.js";
 
 const PROGRESS_MS = 1_000;
@@ -92,7 +92,7 @@ export class Watch {
       } catch (error) {
         this.#closing.signal.throwIfAborted();
         // The secret may have been rotated. If not, the next stream is refused too.
-        if (!isTransient(error) && error.reason !== "UNAUTHENTICATED") throw error;
+        if (!error.retryable && error.reason !== "UNAUTHENTICATED") throw error;
         if (error.reason === "UNAVAILABLE") this.#endpoint.suspect();
       }
       await pause(RESUME_DELAY_MS, this.#closing.signal);

@@ -99,12 +99,12 @@ const scenarios = {
 
     await other.put("leased", "v", { lease: (await other.lease("leased", { ttlMs })).id });
     const events = take(await other.watch({ key: "quiet" }));
-    const waiter = assert.rejects(other.lock("lock", { ttlMs }), { reason: "CLOSED" });
+    const waiter = assert.rejects(other.lock("lock", { ttlMs }), { reason: "CLIENT_CLOSED" });
     await waiting("lock", 1);
     await Promise.all([other.close(), events, waiter]);
     assert.equal(await client.get("leased"), undefined);
     assert.ok(await client.tryLock("lock"));
-    await assert.rejects(other.get("k"), { reason: "CLOSED" });
+    await assert.rejects(other.get("k"), { reason: "CLIENT_CLOSED" });
   },
 
   async faults() {

@@ -15,7 +15,7 @@ const HEALTH = { Check: { path: "/grpc.health.v1.Health/Check", requestDeseriali
 
 async function serve(t, handlers, isServing = () => true) {
   const server = new grpc.Server();
-  server.addService(KV, handlers);
+  server.addService(KV, { ShardMap: (_, reply) => reply(null, { cluster: 42 }), ...handlers });
   server.addService(HEALTH, { Check: (_, reply) => reply(null, [8, isServing() ? 1 : 2]) });
   t.after(() => server.forceShutdown());
   const security = grpc.ServerCredentials.createInsecure();
@@ -28,9 +28,9 @@ function connect(t, url, options) {
   return client;
 }
 
-function refusal(reason, { definite = true, retryable = false } = {}) {
+function refusal(reason, { definite = true, transient = false } = {}) {
   const metadata = new grpc.Metadata();
-  for (const [name, value] of Object.entries({ reason, definite, retryable })) metadata.set(`raftcache-${name}`, `${value}`);
+  for (const [name, value] of Object.entries({ reason, definite, transient })) metadata.set(`raftcache-${name}`, `${value}`);
   return { code: grpc.status.UNKNOWN, metadata };
 }
 
@@ -41,7 +41,7 @@ function skipTime(t, ms) {
 }
 
 test("a write keeps its key, and no error is definite after an unknown outcome", async (t) => {
-  const errors = [refusal("OVERLOADED", { retryable: true }), { code: grpc.status.UNAVAILABLE }];
+  const errors = [refusal("OVERLOADED", { transient: true }), { code: grpc.status.UNAVAILABLE }];
   const sent = [];
   const Put = (call, reply) => reply(errors[sent.push(call.metadata.getMap()) - 1] ?? refusal("FENCED"));
   const client = connect(t, await serve(t, { Put }));
@@ -50,13 +50,14 @@ test("a write keeps its key, and no error is definite after an unknown outcome",
   await assert.rejects(client.put("k", "v", { signal }), { reason: "FENCED", definite: true });
   assert.deepEqual(sent.map((each) => each["idempotency-key"] === sent[0]["idempotency-key"]), [true, true, true, false]);
   assert.deepEqual(sent.map((each) => each["grpc-previous-rpc-attempts"]), [undefined, undefined, "1", undefined]);
+  assert.ok(sent.every((each) => each["raftcache-cluster"] === "42"));
   assert.deepEqual(getEventListeners(signal, "abort"), []);
 });
 
 test("a write is not repeated after two minutes", async (t) => {
   const Put = t.mock.fn((_, reply) => {
     skipTime(t, 120_000);
-    reply(refusal("OUTCOME_UNKNOWN", { definite: false }));
+    reply(refusal("OUTCOME_UNKNOWN", { definite: false, transient: true }));
   });
   const client = connect(t, await serve(t, { Put }), { timeoutMs: 600_000 });
   await assert.rejects(client.put("k", "v"), { reason: "OUTCOME_UNKNOWN", definite: false, retryable: false });
@@ -100,7 +101,7 @@ test("close ends a TLS handshake with a hung node", async (t) => {
   t.after(() => server.close());
   await once(server, "listening");
   const client = connect(t, `127.0.0.1:${server.address().port}?tls=true`);
-  const write = assert.rejects(client.put("k", "v"), { reason: "CLOSED", definite: true });
+  const write = assert.rejects(client.put("k", "v"), { reason: "CLIENT_CLOSED", definite: true });
   const [socket] = await once(server, "connection");
   await once(socket, "data");
   await Promise.all([once(socket, "close"), client.close(), write]);
@@ -171,6 +172,16 @@ test("a claim is revoked if its response arrives after the abort", async (t) => 
   reply(null, {});
   assert.equal(request.lease, 7);
   await client.close();
+});
+
+test("a lock waits for a place in a full queue, and through an outage", async (t) => {
+  const [claims, errors] = [[{}, { lease: 7 }], [{ code: grpc.status.UNAVAILABLE }]];
+  const ObserveLock = (_, reply) => {
+    if (errors.length > 0) skipTime(t, 60_000);
+    reply(errors.shift(), { lease: 7, token: 5 });
+  };
+  const client = connect(t, await serve(t, { Lock: (_, reply) => reply(null, claims.shift()), ObserveLock }));
+  assert.equal((await client.lock("k", { ttlMs: 1_000_000 })).token, 5n);
 });
 
 test("arguments that protobuf would change silently are refused", async (t) => {

@@ -48,8 +48,12 @@ async def refusal(call: Awaitable[Any]) -> tuple[str, str]:
         await call
     trailers = raised.value.trailing_metadata()
     info = details_of(trailers["grpc-status-details-bin"])[1]["ErrorInfo"]
-    facts = info.reason, info.metadata["definite"], info.metadata["retryable"]
-    assert facts == tuple(trailers[f"raftcache-{name}"] for name in ("reason", "definite", "retryable"))
+    facts = (
+        info.reason,
+        info.metadata["definite"],
+        str(info.reason not in ("INVALID_REQUEST", "QUOTA_EXCEEDED")).lower(),
+    )
+    assert facts == tuple(trailers[f"raftcache-{name}"] for name in ("reason", "definite", "transient"))
     return facts[:2]
 
 

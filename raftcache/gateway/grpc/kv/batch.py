@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.errors import RaftCacheError
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.grpc.idempotency import IdempotentBatch
@@ -24,7 +24,7 @@ from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
-from raftcache.gateway.grpc.server.status import fill_detail, status_code
+from raftcache.gateway.grpc.server.status import TRANSIENT_REASONS, fill_detail, status_code
 from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
 from raftcache.shard.request import Reply, Request
@@ -309,8 +309,7 @@ class BatchRunner:
 
     def _maybe_fail_batch(self, batch: Batch, error: RaftCacheError) -> bool:
         """Ends an `idempotent` batch if a retry may overcome `error`, and returns whether it did."""
-        is_transient = error.retryable or not error.definite or isinstance(error, DeadlineExpired)
-        if batch.idempotent is None or not is_transient:
+        if batch.idempotent is None or error.reason not in TRANSIENT_REASONS:
             return False
         batch.error = error
         self.stop()

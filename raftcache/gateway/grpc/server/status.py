@@ -98,6 +98,10 @@ RETRY_DELAY_MS: dict[str, int] = {
     StorageFull.reason: 5_000,
 }
 """The delay that google.rpc.RetryInfo suggests to clients, for each retryable reason."""
+TRANSIENT_REASONS = frozenset(
+    [*RETRY_DELAY_MS, OutcomeUnknown.reason, Corruption.reason, DeadlineExpired.reason, IdentityMismatch.reason]
+)
+"""The errors that another attempt, perhaps at another node, may overcome if the request is safe to repeat."""
 
 MESSAGE_BYTES_MAX = 1024
 """The size to which an error's message is truncated. The message is sent twice: percent-encoded, which at worst triples
@@ -152,13 +156,14 @@ def as_indefinite(error_status: ErrorStatus) -> ErrorStatus:
 
 def _error_status(status: status_pb2.Status, info: error_details_pb2.ErrorInfo) -> ErrorStatus:
     """Repeats the main facts as plain trailers, for clients that do not decode the details."""
+    is_transient = info.reason in TRANSIENT_REASONS
     trailers: Fields = (
         (b"raftcache-reason", info.reason.encode()),
         (b"raftcache-definite", info.metadata["definite"].encode()),
-        (b"raftcache-retryable", info.metadata["retryable"].encode()),
+        (b"raftcache-transient", b"true" if is_transient else b"false"),
     )
-    if info.reason == QuotaExceeded.reason:
-        # It has the code of OVERLOADED, which retry policies repeat. This stops them (gRFC A6).
+    if not is_transient:
+        # A retry policy sees only the code, which transient errors may share. This stops it (gRFC A6).
         trailers += ((b"grpc-retry-pushback-ms", b"-1"),)
     return ErrorStatus(status.code, status.message, status.SerializeToString(), trailers)
 
