@@ -102,6 +102,7 @@ export class Client {
 /** Refuses a call such as `put(key, value, 60)`, whose last argument would be ignored. */
 function checked(options = {}) {
   checkRequest(options && typeof options === "object", "the options must be an object");
+  checkRequest(!(options instanceof AbortSignal), "pass the signal as an option: { signal }");
   return options;
 }
 

@@ -190,6 +190,7 @@ test("arguments that protobuf would change silently are refused", async (t) => {
     ...[2 ** 53, 2n ** 63n, 0.5].map((delta) => client.increment("k", delta)),
     ...[60, { ttlMs: -1 }, { ttlMs: 1, noTtl: true }].map((options) => client.put("k", "v", options)),
     client.put("k"),
+    client.get("k", AbortSignal.abort()),
     client.call("Watch"),
   ];
   await Promise.all(calls.map((call) => assert.rejects(call, { reason: "INVALID_REQUEST", definite: true })));
