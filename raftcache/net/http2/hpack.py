@@ -57,21 +57,15 @@ TIMEOUT_PLACEHOLDER: Final = b"0n"
 """The value that a decoder with `for_requests` puts in place of every well-formed `grpc-timeout`, so that
 requests with different timeouts share one header list.
 """
-IDEMPOTENCY_KEY_FIELD: Final = b"idempotency-key"
+IDEMPOTENCY_KEY_FIELDS: Final = frozenset({b"idempotency-key", b"idempotency_key"})
+"""The second spelling is natural in Ruby and JavaScript. If it were ignored, only a failover would show the mistake."""
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
 could reveal them (RFC 7541 §7.1.3).
 """
 _NOT_INDEXED: Final = frozenset(
-    {
-        TIMEOUT_FIELD,
-        b"grpc-message",
-        b"grpc-status-details-bin",
-        b"content-length",
-        b"traceparent",
-        IDEMPOTENCY_KEY_FIELD,
-    }
+    {TIMEOUT_FIELD, b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
 )
 """The headers whose values differ from call to call. They are kept out of the dynamic table, where they would evict
 those that repeat.
@@ -243,7 +237,7 @@ class HpackDecoder:
                 else:
                     value, position = _decode_string(block, position)
                     entry = TableEntry(name, value)
-                    entry.is_idempotency_key = self._for_requests and name == IDEMPOTENCY_KEY_FIELD
+                    entry.is_idempotency_key = self._for_requests and name in IDEMPOTENCY_KEY_FIELDS
                 if first & 0x40:
                     table.add(entry)
                     changed = True

@@ -73,7 +73,7 @@ async def test_every_unary_write_gets_its_first_response_again(bench: ServerHarn
     lock = [await twice(*each) for each in WRITES.items()][-1]
     await twice("KeepAlive", lease_pb2.KeepAliveRequest(lease=lock.lease))
     assert (await twice("RevokeLease", lease_pb2.RevokeLeaseRequest(lease=lock.lease))).found
-    calls = [[], KEY, [], KEY, [], KEY]
+    calls = [[], KEY, [], KEY, [], [("idempotency_key", KEY[0][1])]]
     assert [82, 83, 84, 83, 85, 83] == [(await bench.kv.Increment(INCREMENT, metadata=each)).value for each in calls]
 
 

@@ -59,7 +59,7 @@ from raftcache.net.http2.grpc_wire import (
     INTERNAL,
     PREVIOUS_ATTEMPTS_FIELD,
 )
-from raftcache.net.http2.hpack import IDEMPOTENCY_KEY_FIELD
+from raftcache.net.http2.hpack import IDEMPOTENCY_KEY_FIELDS
 from raftcache.net.tls import ClientPortTls
 
 PING_INTERVAL_MIN_MS = 250
@@ -71,7 +71,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
 _AUTHORIZATION_FIELD = AUTHORIZATION_FIELD.decode()
-_IDEMPOTENCY_KEY_FIELD = IDEMPOTENCY_KEY_FIELD.decode()
+_IDEMPOTENCY_KEY_FIELDS = {name.decode() for name in IDEMPOTENCY_KEY_FIELDS}
 _NO_REQUEST = ErrorStatus(INTERNAL, "the request is not exactly one message")
 _BUG = ErrorStatus(INTERNAL, BUG)
 _EVICTED = ErrorStatus(
@@ -292,8 +292,10 @@ class GrpcioServer:
         """Returns a `GrpcCall` that has no message yet."""
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
         call = GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins, self._tls), None)
-        if _IDEMPOTENCY_KEY_FIELD in call.peer.metadata:
-            keys = [str(value) for name, value in context.invocation_metadata() or () if name == _IDEMPOTENCY_KEY_FIELD]
+        if not _IDEMPOTENCY_KEY_FIELDS.isdisjoint(call.peer.metadata):
+            keys = [
+                str(value) for name, value in context.invocation_metadata() or () if name in _IDEMPOTENCY_KEY_FIELDS
+            ]
             call.idempotency_key = ",".join(keys).encode("utf-8", "replace")
             call.is_retry = call.peer.metadata.get(PREVIOUS_ATTEMPTS_FIELD.decode(), "0") != "0"
         return call
