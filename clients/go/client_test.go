@@ -120,12 +120,24 @@ func TestRetriesKeepTheKeyAndAnUnknownOutcome(t *testing.T) {
 	equal(t, []string{"2"}, third["grpc-previous-rpc-attempts"])
 }
 
+func TestReleaseIsSentWithAnEndedContext(t *testing.T) {
+	var calls atomic.Int32
+	c := scripted(t, func(number int32, call grpc.ServerStream) error {
+		calls.Store(number)
+		return call.SendMsg(&pb.GrantLeaseResponse{Lease: 1})
+	})
+	lease := must(c.Lease(background, "k", time.Hour))
+	_ = lease.Release(lease.Context())
+	waitUntil(func() bool { return calls.Load() >= 2 })
+}
+
 func TestCancelledWriteIsUnknownOnlyIfSent(t *testing.T) {
 	ctx, cancel := context.WithCancel(background)
 	c := scripted(t, func(_ int32, call grpc.ServerStream) error { cancel(); return hang(call) })
 	for _, unknown := range []bool{true, false} {
 		err := errorOf(c.Put(ctx, "k", nil))
 		is(t, context.Canceled, err)
+		equal(t, false, errors.Is(err, ErrUnavailable))
 		equal(t, unknown, errors.Is(err, ErrOutcomeUnknown))
 	}
 }

@@ -93,7 +93,7 @@ func TestClusterLeaseRenewsItselfUntilRevoked(t *testing.T) {
 	granted := lease.renewedAt.Load()
 	must(c.Put(ctx, "leased", nil, WithLease(lease)))
 	waitUntil(func() bool { return lease.renewedAt.Load() != granted })
-	is(t, nil, c.revoke(ctx, lease.ID))
+	is(t, nil, c.revoke(lease.ID))
 	<-lease.Context().Done()
 	is(t, ErrNotFound, errorOf(c.Get(ctx, "leased")))
 }

@@ -9,7 +9,7 @@ import (
 	pb "raftcache/v1"
 )
 
-// cleanupWait is how long a cancelled Lock waits for its claim to be freed. The attempts then go on in the background.
+// cleanupWait is how long a cancelled call waits for its lease to be revoked. The attempts then go on in the background.
 const cleanupWait = time.Second
 
 // Lease renews itself until it is released or lost. It is safe for concurrent use.
@@ -45,13 +45,35 @@ func (l *Lease) Context() context.Context {
 }
 
 // Release ends the lease, deletes its keys and frees its lock. If it fails, the lease expires after its TTL.
+// The context bounds only the wait, and may have ended already: Release then waits for up to a second.
 func (l *Lease) Release(ctx context.Context) error {
 	l.cancel()
-	return l.client.revoke(ctx, l.ID)
+	done := make(chan error, 1)
+	if !l.client.spawn(func() { done <- l.client.revoke(l.ID) }) {
+		return newError(ErrClosed, "the client is closed")
+	}
+	if err, ok := awaitCleanup(ctx, done); ok {
+		return err
+	}
+	return &Error{Reason: ErrUnavailable, Message: "the lease is still being released", cause: ctx.Err()}
 }
 
-func (c *Client) revoke(ctx context.Context, id uint64) error {
-	return c.call(ctx, repeatableWrite, "RevokeLease", &pb.RevokeLeaseRequest{Lease: id}, &pb.RevokeLeaseResponse{})
+// awaitCleanup receives from done. It gives up, and returns false, when ctx has been over for cleanupWait.
+func awaitCleanup[T any](ctx context.Context, done <-chan T) (result T, ok bool) {
+	select {
+	case result = <-done:
+	case <-ctx.Done():
+		select {
+		case result = <-done:
+		case <-time.After(cleanupWait):
+			return result, false
+		}
+	}
+	return result, true
+}
+
+func (c *Client) revoke(id uint64) error {
+	return c.call(c.ctx, repeatableWrite, "RevokeLease", &pb.RevokeLeaseRequest{Lease: id}, &pb.RevokeLeaseResponse{})
 }
 
 // keepAlive starts the renewals of a lease whose grant was sent at sentAt.
@@ -126,17 +148,7 @@ func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Loc
 	if !started {
 		return nil, newError(ErrClosed, "the client is closed")
 	}
-	var lock *Lock
-	definite := true
-	select {
-	case lock = <-acquired:
-	case <-ctx.Done():
-		select {
-		case lock = <-acquired:
-		case <-time.After(cleanupWait):
-			definite = false
-		}
-	}
+	lock, definite := awaitCleanup(ctx, acquired)
 	if lock != nil {
 		return lock, nil
 	}
@@ -170,7 +182,7 @@ func (c *Client) claim(ctx context.Context, name []byte, ttl time.Duration, acqu
 		}
 		lease.cancel()
 	}
-	_ = c.revoke(c.ctx, response.Lease) // If this fails, the claim expires.
+	_ = c.revoke(response.Lease) // If this fails, the claim expires.
 	return err
 }
 

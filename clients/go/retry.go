@@ -107,6 +107,9 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 	if last.cause = ctx.Err(); c.ctx.Err() != nil {
 		last.Reason, last.Message = ErrClosed, "the client is closed"
 	} else if last.cause != nil {
+		if last.cause == context.Canceled {
+			last.Reason = "CANCELLED"
+		}
 		last.Message = fmt.Sprintf("%v; last attempt: %s", last.cause, last.Message)
 	}
 	return last

@@ -58,7 +58,7 @@ export interface Lease extends AsyncDisposable {
   /** It is aborted when the lease is revoked or lost. If renewals fail, that happens before the lease can expire. */
   readonly signal: AbortSignal;
   /** Ends the lease, and deletes its keys. */
-  revoke(options?: CallOptions): Promise<void>;
+  revoke(options?: { timeoutMs?: number }): Promise<void>;
 }
 
 export interface Lock extends Omit<Lease, "revoke"> {
@@ -66,7 +66,7 @@ export interface Lock extends Omit<Lease, "revoke"> {
   readonly token: bigint;
   /** A write with this guard fails with `FENCED` once its slot has seen the guard of a later holder. */
   readonly guard: Guard;
-  release(options?: CallOptions): Promise<void>;
+  release(options?: { timeoutMs?: number }): Promise<void>;
 }
 
 /** A string is sent as UTF-8. */

@@ -72,7 +72,8 @@ class Lease {
   async #sendRevoke(options) {
     try {
       const { lease } = await this.#granted;
-      if (lease) await this.#cluster.call("RevokeLease", { ...options, lease });
+      // A signal is often aborted by now, and others would then wait for the TTL.
+      if (lease) await this.#cluster.call("RevokeLease", { ...options, lease, signal: undefined });
     } catch (error) {
       this.#revoked = undefined;
       throw error;

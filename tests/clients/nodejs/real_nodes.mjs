@@ -91,7 +91,8 @@ const scenarios = {
     const other = new Client(url);
     const queued = other.lock("lock", { ttlMs });
     await waiting("lock", 1);
-    await first.release();
+    // @ts-expect-error A signal cannot abort the release.
+    await first.release({ signal: first.signal });
     const second = await queued;
     assert.ok(second.token > first.token && first.signal.aborted);
     await other.put("fenced", "new", { guard: second.guard });
