@@ -6,9 +6,10 @@ import pytest
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, StorageFull
-from raftcache.statemachine.operations import Increment, Put
+from raftcache.statemachine.operations import Increment, OpenSession, Put, PutMany, SessionStamp, SetNamespaces
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, PendingRequest
-from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of, restart_without_state
+from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of, make_cold, restart_without_state
 from tests.framework.nodes.split_cluster import SplitCluster
 from tests.framework.statemachine.shard import token
 
@@ -49,6 +50,32 @@ def test_only_puts_that_are_alike_are_merged(nodes: InProcessCluster) -> None:
         asked[5].result.previous.version,
         nodes.ask(nodes[2], puts[2][0], idempotency=token(3)).result.revision,
     )
+
+
+def test_a_put_takes_nothing_from_its_neighbour(nodes: InProcessCluster) -> None:
+    """It keeps its options, its namespace, and the write that it must wait for."""
+    shares = (QuotaShare(Namespace()), QuotaShare(Namespace(16, "other")))
+    nodes.ask(nodes[1], SetNamespaces(QuotaAllocation((1, 1), 1, 17, shares)), shard=machine_of(nodes[1]).shard)
+    nodes.put(nodes[1], b"a", b"old")
+    puts = [
+        (Put(b"a", b"", return_previous=True), token(1)),
+        (Put(b"b", b""), token(2)),
+        (Put(b"c", b"", namespace=16), token(3)),
+        (Put(b"d", b""), token(4)),
+        (Put(b"e", b""), token(5, previous=9)),
+    ]
+    asked = [nodes.ask(nodes[1], put, idempotency=key, run=False) for put, key in puts]
+    nodes.until(lambda: all(each.replies for each in asked), "all have replies")
+    assert b"old" == asked[0].result.previous.value
+    assert [b"a", b"b", b"d"] == [put.key for put, _ in puts if nodes.get(nodes[1], put.key).result.entry]
+
+
+def test_a_put_does_not_join_the_run_of_a_session(nodes: InProcessCluster) -> None:
+    """A run has either a stamp or tokens."""
+    shard = machine_of(nodes[1]).shard
+    stamp = SessionStamp(nodes.ask(nodes[1], OpenSession(), shard=shard).result.session, 1, 1)
+    nodes.ask(nodes[1], PutMany([b"a", b"b"], [b"", b""]), shard=shard, stamp=stamp, run=False)
+    assert [3, 3] == [nodes.put(nodes[1], b"c", idempotency=token(1)).result.revision for _ in range(2)]
 
 
 def test_a_leader_that_is_cut_off_lets_the_client_retry_elsewhere(nodes: InProcessCluster) -> None:
@@ -94,6 +121,27 @@ def test_cold_results_do_not_block_the_event_loop(nodes: InProcessCluster) -> No
     with cold_pages(nodes):
         assert first[2] == nodes.ask(nodes[1], swap, idempotency=token(3)).result
         assert 1 == increment(nodes, nodes[1], 9).result.value
+
+
+def test_a_run_of_puts_loads_the_last_segment_in_the_background(nodes: InProcessCluster) -> None:
+    """No key of the run is in that segment, but their results may be added to it."""
+    for key in (1, 2):
+        nodes.ask(nodes[1], Put(b"k", bytes(9000), return_previous=True), idempotency=token(key))
+    with cold_pages(nodes):
+        nodes.put(nodes[1], b"k", idempotency=token(3), run=False)
+        assert 4 == nodes.put(nodes[1], b"k", idempotency=token(4)).result.revision
+
+
+def test_a_full_disk_refuses_a_retry_until_its_cold_result_is_loaded(nodes: InProcessCluster) -> None:
+    """The replica neither waits for the disk nor stops."""
+    increment(nodes, nodes[1], 1)
+    make_cold(nodes)
+    for node in nodes:
+        node.disk_free = 0
+    nodes.tick(30)
+    with cold_pages(nodes):
+        assert isinstance(increment(nodes, nodes[1], 1).result, StorageFull)
+    assert 1 == increment(nodes, nodes[1], 1).result.value
 
 
 @pytest.mark.slow
