@@ -10,15 +10,18 @@ from raftcache.ids import Slot
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import PUT_BYTES
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.operations import Command, Delete, Increment, Operation, Put, Scan
+from raftcache.statemachine.operations import Command, Delete, ImportRecords, Increment, Operation, Put, Scan
+from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.scrub import LiveStateCheck
+from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import verify
-from tests.framework.statemachine.shard import Shard, commands_in, slot_for, token
-from tests.framework.statemachine.split import copy_commands, split_machine
+from tests.framework.statemachine.shard import TERM, Shard, commands_in, slot_for, token
+from tests.framework.statemachine.split import apply_command, copy_commands, split_machine
 
 TTL_MS = 300_000
 INCREMENT = Increment(b"n")
@@ -27,6 +30,10 @@ INCREMENT = Increment(b"n")
 def write(shard: Shard, key: IdempotencyToken, operation: Operation = INCREMENT, *, at_ms: int = 0) -> Any:
     (result,) = shard.apply(encode_batch([Command(operation, slot_for(operation), None, key)], proposed_ms=at_ms))
     return result
+
+
+def write_run(shard: Shard, keys: list[bytes], tokens: list[IdempotencyToken]) -> list[Any]:
+    return shard.apply(encode_batch([PutRun(keys, [b"v"] * len(keys), [], None, True, tokens=tokens)], proposed_ms=0))
 
 
 def test_tokens_survive_the_log() -> None:
@@ -69,10 +76,12 @@ def test_refusals_that_send_a_write_elsewhere_are_not_stored() -> None:
 
 
 def test_a_write_waits_for_the_previous_one_of_its_batch() -> None:
-    """It is refused until that one is applied."""
+    """It is refused until that one is applied. The same key of another user does not count."""
     shard = Shard()
     assert "UNAVAILABLE" == write(shard, token(2, previous=1)).reason
     assert [1, 2] == [write(shard, key).value for key in (token(1), token(2, previous=1))]
+    assert "UNAVAILABLE" == write(shard, token(2, user=5, previous=1)).reason
+    assert [3, 4] == [write(shard, key).value for key in (token(1, user=5), token(2, user=5, previous=1))]
 
 
 def test_a_result_too_large_to_keep_is_not_produced_again() -> None:
@@ -138,6 +147,28 @@ def test_a_run_of_puts_has_the_effect_of_single_ones(bytes_max: int) -> None:
         assert (one.bytes_by_user, PUT_BYTES * single.machine.revision) == (other.bytes_by_user, other.used_bytes)
 
 
+def test_each_user_takes_half_of_the_free_space() -> None:
+    """A run gets no more, even if it would fit into the table, or begins with another user."""
+    shard = Shard()
+    for step, users in enumerate([[1] * 20, [2, 1], [2] * 20, [3] * 20]):
+        tokens = [
+            token(20 * step + at, user=user, idempotency_bytes_max=32 * PUT_BYTES) for at, user in enumerate(users)
+        ]
+        write_run(shard, [b"k"] * len(tokens), tokens)
+    assert {
+        1: 16 * PUT_BYTES,
+        2: 8 * PUT_BYTES,
+        3: 4 * PUT_BYTES,
+    } == shard.machine.table.idempotency.index.bytes_by_user
+
+
+def test_a_run_writes_only_the_slots_of_its_shard() -> None:
+    """A put for another slot is sent on."""
+    shard = Shard(ranges=((Slot(0), Slot(8192)),))
+    results = write_run(shard, [b"{bar}", b"{foo}"], [token(1), token(2)])
+    assert (1, "WRONG_SHARD") == (shard.machine.revision, results[-1].reason)
+
+
 def test_the_index_finds_every_key_and_stops_growing() -> None:
     """Its hash tables are rebuilt many times while keys come and expire."""
     table, first = Shard().machine.table.idempotency, token(0, idempotency_ttl_ms=100)
@@ -201,3 +232,35 @@ def test_both_children_of_a_split_know_the_keys() -> None:
     assert "WRONG_SHARD" == write(parent, *writes[0]).reason == write(lower, token(3), writes[1][1]).reason
     assert first == [write(lower, *writes[0], at_ms=TTL_MS), write(upper, *writes[1], at_ms=TTL_MS)]
     assert 2 == write(lower, token(3), writes[0][1]).value
+
+
+def test_a_filling_child_has_exactly_the_segments_that_it_was_sent() -> None:
+    """It takes them in any order and lets none expire. Its checksum matches only when it has all of them."""
+    parent, child = Shard(), Shard(shard=8, ranges=(), phase=ShardPhase.FILLING)
+    for key in (1, 2):
+        write(parent, token(key), at_ms=key * TTL_MS // 2)
+    older, newer = parent.records.scan(b"W", None)
+    checksum = split_copy_checksum(0, 0, parent.machine.table.idempotency.index.hash)
+    unknown_removed, matches = (b"W" + bytes(8), b""), []
+    for number, (key, record) in enumerate([newer, unknown_removed, older], 1):
+        matches.append(
+            apply_command(child.machine, ImportRecords(TERM, number, 0, [key], [record], checksum)).succeeded
+        )
+        child.run(at_ms=3 * TTL_MS)
+    assert [False, False, True] == matches
+    assert [older[0], newer[0]] == child.machine.table.idempotency.index.order
+
+
+def test_a_split_copies_a_segment_again_when_it_grows_or_expires() -> None:
+    """Otherwise the children would never match their parent."""
+    parent, tracker = Shard(), SplitCopyTracker()
+    write(parent, token(1))
+    table = parent.machine.table
+    table.split_copy_tracker, (segment,) = tracker, table.idempotency.index.order
+    while not tracker.has_passed_all:
+        SplitCopyBatch(table, tracker, Slot(8192)).add_next(1 << 20)
+    for at_ms in (0, 2 * TTL_MS):
+        write(parent, token(2), at_ms=at_ms)
+        batch = SplitCopyBatch(table, tracker, Slot(8192))
+        batch.add_changed(1 << 20)
+        assert all(segment in part.record_keys for part in batch.parts)
