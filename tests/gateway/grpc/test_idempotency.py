@@ -4,11 +4,13 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import Any
 
 import grpc
+import hpack
 import pytest
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, NotLeader, OutcomeUnknown, QuotaExceeded, RaftCacheError
+from raftcache.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, frame
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.auth import AuthBench, prefix_role
@@ -147,6 +149,13 @@ async def test_a_batch_keeps_its_order_over_two_attempts(bench: ServerHarness, e
     assert b"abc" == await value(bench, b"log")
 
 
+async def test_the_writes_of_a_batch_use_up_no_other_key(bench: ServerHarness) -> None:
+    """A client may number its keys."""
+    await bench.kv.Batch(APPENDS, metadata=[("idempotency-key", "1")])
+    results = (await bench.kv.Batch(APPENDS, metadata=[("idempotency-key", "11")])).results
+    assert [4, 5, 6] == [each.append.length for each in results]
+
+
 async def test_a_batch_keeps_its_key_through_a_split(bench: ServerHarness) -> None:
     """The retry meets the closed shard, and goes on to a child."""
     await bench.kv.Batch(APPENDS, metadata=KEY)
@@ -179,6 +188,14 @@ def test_two_users_have_separate_keys_and_a_retry_needs_its_rights() -> None:
     assert grpc.StatusCode.PERMISSION_DENIED.value[0] == increment("ada").code
 
 
+def increment_frames() -> bytes:
+    """Returns the HTTP/2 frames of a connection's second call: an increment with a key and without a timeout."""
+    fields = [(":method", "POST"), (":scheme", "http"), (":path", "/raftcache.v1.KvService/Increment")]
+    block = hpack.Encoder().encode([*fields, ("content-type", "application/grpc"), *KEY])
+    body = INCREMENT.ByteSize().to_bytes(5) + INCREMENT.SerializeToString()
+    return frame(HEADERS, END_HEADERS, 3, block) + frame(DATA, END_STREAM, 3, body)
+
+
 async def test_a_node_that_was_paused_for_minutes_drops_what_waits_in_its_sockets() -> None:
     """The client has repeated such a write elsewhere, and its key may have expired."""
     bench = await serving(node=MemoryNode())
@@ -186,7 +203,21 @@ async def test_a_node_that_was_paused_for_minutes_drops_what_waits_in_its_socket
         await bench.kv.Increment(INCREMENT)
         (connection,) = bench.connections
         bench.node.clock.advance_ns(121 * NS_PER_SECOND)
-        connection.data_received(b"\0")
+        connection.data_received(increment_frames())
         await until(lambda: connection not in bench.connections)
+        assert 1 == len(bench.node.requests)
+    finally:
+        await bench.stop()
+
+
+async def test_a_pause_after_parsing_does_not_extend_the_deadline() -> None:
+    """A call without a timeout is dropped if its node pauses before it submits the write."""
+    bench = await serving(node=MemoryNode())
+    try:
+        await bench.kv.Increment(INCREMENT)
+        bench.connections[0].data_received(increment_frames())
+        bench.node.clock.advance_ns(121 * NS_PER_SECOND)
+        await until(lambda: len(bench.ended) == 2)
+        assert 1 == len(bench.node.requests)
     finally:
         await bench.stop()
