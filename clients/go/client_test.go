@@ -195,6 +195,18 @@ func TestLeaseIsLostWithoutRenewals(t *testing.T) {
 	}
 }
 
+func TestLeaseIsRenewedAndReleasedWhileTheTableOfKeysIsFull(t *testing.T) {
+	c := scripted(t, func(_ int32, call grpc.ServerStream) error {
+		if received, _ := metadata.FromIncomingContext(call.Context()); received["idempotency-key"] != nil {
+			return refuse(call, "OVERLOADED", false)
+		}
+		return call.SendMsg(&pb.KeepAliveResponse{})
+	})
+	lease := must(c.keepAlive(background, 7, time.Hour, time.Now()))
+	is(t, nil, lease.renew(background))
+	is(t, nil, lease.Release(background))
+}
+
 func TestClaimThatIsGrantedAfterCancellationIsFreed(t *testing.T) {
 	ctx, cancel := context.WithCancel(background)
 	returned, revoked := make(chan struct{}), make(chan uint64, 1)

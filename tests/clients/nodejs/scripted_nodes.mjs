@@ -72,14 +72,16 @@ test("an aborted write is definite only if it was not sent", async (t) => {
   }
 });
 
-test("a burst of calls waits in the client", async (t) => {
+test("a burst of calls waits in the client, but a renewal does not", async (t) => {
   const node = new EventEmitter();
   const held = [];
   const Put = (_, reply) => held.push(reply) === 256 && node.emit("full");
-  const client = connect(t, await serve(t, { Put, Get: (_, reply) => reply(null, {}) }));
+  const succeed = (_, reply) => reply(null, {});
+  const client = connect(t, await serve(t, { Put, Get: succeed, KeepAlive: succeed }));
   const calls = Array.from({ length: 256 }, () => client.put("k", "v"));
   await once(node, "full");
   await assert.rejects(client.put("k", "v", { timeoutMs: 20 }), { definite: true, message: /waiting to be sent/ });
+  await client.call("KeepAlive", { lease: 7, timeoutMs: 20_000 });
   calls.push(client.get("k"));
   for (const reply of held) reply(null, {});
   await Promise.all(calls);
@@ -132,6 +134,11 @@ test("a watch resumes before an incomplete revision, and reports compaction", as
   };
   await assert.rejects(read, { reason: "COMPACTED", position: "9" });
   assert.deepEqual(seen, ["a1", "b1", "c2"]);
+});
+
+test("a watch has a position to resume from before its first event", async (t) => {
+  const client = connect(t, await serve(t, { Watch: (stream) => stream.write({ created: true, position: "5" }) }));
+  assert.equal((await client.watch()).position, "5");
 });
 
 test("an aborted watch throws", async (t) => {
