@@ -65,7 +65,8 @@ def test_a_put_takes_nothing_from_its_neighbour(nodes: InProcessCluster) -> None
         (Put(b"e", b""), token(5, previous=9)),
     ]
     asked = [nodes.ask(nodes[1], put, idempotency=key, run=False) for put, key in puts]
-    nodes.until(lambda: all(each.replies for each in asked), "all have replies")
+    nodes.run()
+    assert all(each.replies for each in asked)
     assert b"old" == asked[0].result.previous.value
     assert [b"a", b"b", b"d"] == [put.key for put, _ in puts if nodes.get(nodes[1], put.key).result.entry]
 

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
+from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, Overloaded
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.records import (
     EMPTY_SEGMENT,
@@ -47,7 +47,8 @@ TTL_SLACK_DIVISOR: Final = 32
 _KEY_REUSED: Final = Failure(
     InvalidRequest.reason, "this idempotency-key was used for another request: send a new key with each new request"
 )
-_OUT_OF_ORDER: Final = Failure(Unavailable.reason, "an earlier write of the batch is not applied yet")
+_OUT_OF_ORDER: Final = Failure(Overloaded.reason, "an earlier write of the batch is not applied yet")
+"""The router would retry `Unavailable` in vain, and hold up other requests. Only the whole batch can be repeated."""
 _RESULT_DROPPED: Final = Failure(
     OutcomeUnknown.reason, "the first attempt was carried out, but its result was too large to keep: read the keys"
 )

@@ -78,9 +78,9 @@ def test_refusals_that_send_a_write_elsewhere_are_not_stored() -> None:
 def test_a_write_waits_for_the_previous_one_of_its_batch() -> None:
     """It is refused until that one is applied. The same key of another user does not count."""
     shard = Shard()
-    assert "UNAVAILABLE" == write(shard, token(2, previous=1)).reason
+    assert "OVERLOADED" == write(shard, token(2, previous=1)).reason
     assert [1, 2] == [write(shard, key).value for key in (token(1), token(2, previous=1))]
-    assert "UNAVAILABLE" == write(shard, token(2, user=5, previous=1)).reason
+    assert "OVERLOADED" == write(shard, token(2, user=5, previous=1)).reason
     assert [3, 4] == [write(shard, key).value for key in (token(1, user=5), token(2, user=5, previous=1))]
 
 
