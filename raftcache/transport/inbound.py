@@ -14,6 +14,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import ConfigError, Overloaded, ProtocolError, RaftCacheError, Unavailable
 from raftcache.ids import NodeId
 from raftcache.net.addresses import format_address
@@ -56,6 +57,10 @@ are dropped, so that the connection, which also carries Raft messages, keeps wor
 SMALL_RESPONSE_BYTES = 16 << 10
 """A response up to this size is queued even beyond the limit for unsent responses, because it may report the outcome of
 a write. The limit on requests in flight bounds the number of such responses.
+"""
+SILENCE_NS_MAX = 60 * NS_PER_SECOND
+"""A link is closed unread after this long without a frame. Pings prevent that unless this node was paused. A forwarded
+write in its socket would get a new deadline, although its idempotency key may have expired.
 """
 LISTEN_BACKLOG = 128
 TLS_HANDSHAKES_MAX = 16
@@ -236,6 +241,7 @@ class InboundConnection:
         """The bytes sent as of the last housekeeping round. If more were sent since, the peer is still reading, however
         slowly.
         """
+        self._last_frame_ns = local.clock.monotonic_ns()
         self.connection = PeerConnection(
             self,
             self._outbox,
@@ -260,6 +266,10 @@ class InboundConnection:
             return
         if self._unconfirmed_hello is not None:
             self._on_confirmation(node, self._unconfirmed_hello, frame_type, bytes(payload))
+            return
+        before_ns, self._last_frame_ns = self._last_frame_ns, self._local.clock.monotonic_ns()
+        if self._last_frame_ns - before_ns > SILENCE_NS_MAX and self.purpose is ConnectionPurpose.LINK:
+            connection.abort(Unavailable(f"this node was paused, so the frames of node {node} are outdated"))
             return
         match frame_type:
             case FrameType.RAFT:

@@ -16,6 +16,7 @@ from raftcache.transport.frames import FrameType, encode_frame
 from raftcache.transport.handshake import decode_refusal
 from raftcache.transport.local_node import PeerSettings
 from raftcache.transport.outbound import LinkState
+from tests.framework.fakes.clock import ManualClock
 from tests.framework.network.peers import (
     ECHO_RPC,
     FAST,
@@ -216,6 +217,19 @@ async def test_dialer_that_goes_silent_is_cut_off() -> None:
         peer = await net.dial(one, manual_identity(2))
         await peer.read_kind(FrameType.HELLO_REPLY)
         assert await peer.read_to_the_end() == []
+
+
+async def test_frames_that_waited_through_a_long_pause_are_dropped() -> None:
+    """A forwarded write among them may have outlived its idempotency key."""
+    async with rig() as net:
+        one = await net.node(1)
+        peer = await net.dial(one, manual_identity(2))
+        await peer.read_kind(FrameType.HELLO_REPLY)
+        await one.until(lambda: one.heard("connected", 2) == 1)
+        one.network._local.clock = ManualClock(monotonic_ns=one.network._local.clock.monotonic_ns() + 61 * 10**9)
+        peer.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
+        await peer.read_to_the_end()
+        assert [] == one.messages
 
 
 async def test_connection_without_handshake_is_cut_off() -> None:
