@@ -283,9 +283,10 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if flags & _STAMPED:
                     own_stamp = SessionStamp(*_stamp_from(data, at))
                     at += 28
-                later_tokens, at = data[at : at + key_bytes], at + key_bytes
+                later_tokens = data[at : at + key_bytes] if flags & _RUN else b""
+                at += len(later_tokens)
                 operation = decode_operation(data[at : at + value_bytes])
-                if tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
+                if key_bytes != len(later_tokens) or tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
                     )
@@ -307,7 +308,7 @@ def _as_flagged(command: Command, flags: int, later_tokens: bytes) -> Command | 
     """
     operation, stamp, token = command.operation, command.stamp, command.idempotency
     options = flags & ~_STAMPED
-    if options == _PACKED and not later_tokens:
+    if options == _PACKED:
         return command
     if options == _PACKED | _RUN and type(operation) is PutMany and command.slot == SHARD_WIDE:
         if stamp and not later_tokens:
