@@ -91,6 +91,12 @@ class BatchTooLarge(InvalidRequest):
     reason = "BATCH_TOO_LARGE"
 
 
+class IdempotencyKeyReused(InvalidRequest):
+    """The call's idempotency key was used for another request."""
+
+    reason = "IDEMPOTENCY_KEY_REUSED"
+
+
 class CrossSlot(InvalidRequest):
     """The keys of a transaction are in different slots. Give them a common hash tag, as in `{user1}.name`."""
 
@@ -277,10 +283,17 @@ class PermissionDenied(RaftCacheError):
 class OutcomeUnknown(RaftCacheError):
     """The write was proposed, and it is unknown whether it was applied. It may still be applied later, or never.
 
-    A retry is safe only in a client session, with the same sequence number.
+    A retry is safe only with the same session stamp or idempotency key.
     """
 
     reason = "OUTCOME_UNKNOWN"
+    definite = False
+
+
+class ResultDropped(RaftCacheError):
+    """An earlier attempt with this idempotency key was carried out, but its result was too large to keep."""
+
+    reason = "RESULT_DROPPED"
     definite = False
 
 

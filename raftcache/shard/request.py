@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.statemachine.idempotency.records import IdempotencyToken
+from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
@@ -132,6 +133,10 @@ class Request:
     """
     replied: bool = False
     """Whether the request has got its one reply. Queues that still hold it skip it."""
+
+    def returns_values(self) -> bool:
+        """Returns whether the result of this submitted write may be large, because it holds stored values."""
+        return self.reply_cost_bytes > LOCK_VALUE_BYTES_MAX
 
 
 AGE_UNKNOWN_MS = 0xFFFF_FFFF

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, StorageFull
-from raftcache.statemachine.operations import Increment, OpenSession, Put, PutMany, SessionStamp, SetNamespaces
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, Overloaded, StorageFull
+from raftcache.statemachine.operations import Delete, Increment, OpenSession, Put, PutMany, SessionStamp, SetNamespaces
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, PendingRequest
 from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of, make_cold, restart_without_state
@@ -103,6 +103,34 @@ def test_a_full_disk_still_gives_a_retry_its_result(nodes: InProcessCluster) -> 
     nodes.tick(30)
     assert isinstance(increment(nodes, nodes[2], 2).result, StorageFull)
     assert [1, 1, 1] == [increment(nodes, node, 1).result.value for node in nodes]
+
+
+def test_a_full_disk_stores_no_values_and_repeats_few(nodes: InProcessCluster) -> None:
+    """Plain deletes pass, and a flood of retries cannot take more memory than one tick allows."""
+    swap = Put(b"k", bytes(100_000), return_previous=True)
+    for key in (1, 2):
+        nodes.ask(nodes[1], swap, idempotency=token(key))
+    for node in nodes:
+        node.disk_free = 0
+    nodes.tick(30)
+    for _ in range(2):
+        refused = [isinstance(nodes.ask(nodes[1], swap, idempotency=token(2)).result, StorageFull) for _ in range(50)]
+        assert (False, True) == (refused[0], refused[-1])
+        nodes.tick()
+    assert isinstance(nodes.ask(nodes[1], Delete(b"k", return_previous=True), idempotency=token(3)).result, StorageFull)
+    assert nodes.ask(nodes[1], Delete(b"k"), idempotency=token(4)).result.succeeded
+
+
+def test_large_results_take_a_small_part_of_a_small_disk() -> None:
+    """They also leave room for the same user's small ones."""
+    nodes = InProcessCluster(memtable_bytes=64 << 10)
+    leader, swap = nodes.lead(), Put(b"k", bytes(9000), return_previous=True)
+    leader.disk_free = nodes.settings.storage.disk_free_bytes_min + 4_000_000
+    nodes.tick(11)
+    results = [nodes.ask(leader, swap, idempotency=token(key)).result for key in range(1, 40)]
+    assert isinstance(results[-1], Overloaded)
+    assert 180_000 < machine_of(leader).table.idempotency.index.used_bytes < 220_000
+    assert 1 == increment(nodes, leader, 99).result.value
 
 
 def test_a_snapshot_carries_the_keys(nodes: InProcessCluster) -> None:

@@ -64,7 +64,7 @@ class IdempotentBatch(IdempotentCall):
     def add(self, request: Request, position: int) -> None:
         """Adds the batch's next operation. Raises: `InvalidRequest` if it could not be repeated safely."""
         operation = request.operation
-        if not operation.writes():
+        if not operation.may_change():
             self._read_keys.update([(each.namespace, each.lo) for each in operation.accesses()])
             return
         for access in operation.accesses() if self._read_keys else ():

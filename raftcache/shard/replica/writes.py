@@ -35,7 +35,7 @@ from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
-from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run
+from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run, with_table_limit
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -50,7 +50,7 @@ from raftcache.statemachine.operations import (
     Result,
     SplitOperation,
 )
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH, UNLIMITED
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
@@ -82,6 +82,8 @@ class PendingWrites:
         """
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
+        self.idempotency_bytes_max = UNLIMITED
+        """The room that this node has for the shard's idempotency keys. `SpaceGuard` sets it."""
         self._settings = env.settings
         self._observer = env.observer
         self._pending = pending
@@ -284,8 +286,10 @@ class PendingWrites:
                     _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
                 if request.stamp is not None and type(operation) is PutMany:
                     commands.append(put_run_of(operation, request.stamp))
-                elif request.idempotency is None or not _join_run(commands, operation, request.idempotency):
-                    commands.append(Command(operation, request.slot, request.stamp, request.idempotency))
+                elif request.idempotency is None:
+                    commands.append(Command(operation, request.slot, request.stamp))
+                else:
+                    self._add_idempotent(commands, request, request.idempotency)
             elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
                 puts.keys.append(operation.key)
                 puts.values.append(operation.value)
@@ -303,6 +307,11 @@ class PendingWrites:
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands, epoch
+
+    def _add_idempotent(self, commands: list[Command | PutRun], request: Request, token: IdempotencyToken) -> None:
+        token = with_table_limit(token, self.idempotency_bytes_max, returns_values=request.returns_values())
+        if not _join_run(commands, request.operation, token):
+            commands.append(Command(request.operation, request.slot, None, token))
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
         """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.
@@ -402,12 +411,12 @@ class PendingWrites:
                 self._pending.fail(request, Unavailable(why), self._shard)
 
     def fail_idempotent_proposals(self) -> None:
-        """Fails the proposed writes that have an idempotency key, so that their clients repeat them at another node. A
-        gRPC stub has no timeout for a single attempt, and would wait here until its deadline.
+        """Fails the proposals that have an idempotency key or only read, so that their clients repeat them at another
+        node. A gRPC stub has no timeout for a single attempt, and would wait here until its deadline.
         """
         for batch in self._proposed.values():
             for request in batch:
-                if request.idempotency is not None and not request.replied:
+                if not request.replied and (request.idempotency is not None or not request.operation.may_change()):
                     self._pending.fail(request, Unavailable("its leader has lost the majority"), self._shard)
 
     def drop_replied(self) -> None:

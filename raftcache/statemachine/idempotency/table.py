@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, Overloaded
+from raftcache.errors import Corruption, IdempotencyKeyReused, Overloaded, ResultDropped
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.records import (
     EMPTY_SEGMENT,
@@ -45,12 +45,13 @@ TTL_SLACK_DIVISOR: Final = 32
 """A segment outlives its first key by this fraction of the TTL, and takes further keys for as long."""
 
 _KEY_REUSED: Final = Failure(
-    InvalidRequest.reason, "this idempotency-key was used for another request: send a new key with each new request"
+    IdempotencyKeyReused.reason,
+    "this idempotency-key was used for another request: send a new key with each new request",
 )
 _OUT_OF_ORDER: Final = Failure(Overloaded.reason, "an earlier write of the batch is not applied yet")
 """The router would retry `Unavailable` in vain, and hold up other requests. Only the whole batch can be repeated."""
 _RESULT_DROPPED: Final = Failure(
-    OutcomeUnknown.reason, "the first attempt was carried out, but its result was too large to keep: read the keys"
+    ResultDropped.reason, "the first attempt was carried out, but its result was too large to keep: read the keys"
 )
 
 
@@ -86,7 +87,7 @@ class IdempotencyTable:
                 user = u32_at(key_id, 0)
                 if self._refusal(tokens[position], now_ms, len(tokens) * PUT_BYTES) is not None:
                     return False
-        return len(set(key_ids)) == len(key_ids)
+        return tokens[0][PREVIOUS_AT:LIMITS_AT] == NO_PREVIOUS and len(set(key_ids)) == len(key_ids)
 
     def _refusal(self, token: IdempotencyToken, now_ms: int, added_bytes: int) -> Failure | None:
         """Returns why a new key is refused after its user has stored `added_bytes` more, or None."""
@@ -96,10 +97,15 @@ class IdempotencyTable:
             return Failure(
                 Overloaded.reason,
                 f"the results of this user's recent writes with an idempotency-key fill the user's part of {bytes_max} "
-                "bytes in this shard: retry when older ones have expired, or raise limits.idempotency_bytes_max",
+                "bytes in this shard: retry when older ones have expired, or raise limits.idempotency_bytes_max "
+                "(a small disk or memory lowers it)",
             )
-        is_early = previous != NO_PREVIOUS and self._find(token[:USER_BYTES] + previous, now_ms) is None
-        return _OUT_OF_ORDER if is_early else None
+        if previous == NO_PREVIOUS:
+            return None
+        body = self._find(token[:USER_BYTES] + previous, now_ms)
+        return (
+            _OUT_OF_ORDER if body is None else None if body.startswith(token[KEY_ID_BYTES:PREVIOUS_AT]) else _KEY_REUSED
+        )
 
     def stored_result(self, token: IdempotencyToken, now_ms: int) -> Result | None:
         """Returns the reply to a write whose key is known, or None if it is new. Raises: `Corruption`."""

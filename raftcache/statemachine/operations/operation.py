@@ -70,6 +70,10 @@ class Operation:
         """
         return True
 
+    def may_change(self) -> bool:
+        """Returns whether repeating the operation could change anything. Only then does it use an idempotency key."""
+        return self.writes()
+
     def feature_level(self) -> int:
         """Returns the feature level that the cluster must have before a client may use this operation."""
         return BASE

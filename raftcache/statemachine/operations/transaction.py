@@ -47,6 +47,9 @@ class Transaction(Operation):
     otherwise: tuple[KeyOperation, ...] = ()
     namespace: U32 = DEFAULT_NAMESPACE
 
+    def may_change(self) -> bool:
+        return any(operation.writes() for operation in self.then + self.otherwise)
+
     def feature_level(self) -> int:
         return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
 

@@ -53,7 +53,7 @@ async def refusal(call: Awaitable[Any]) -> tuple[str, str]:
     facts = (
         info.reason,
         info.metadata["definite"],
-        str(info.reason not in ("INVALID_REQUEST", "QUOTA_EXCEEDED")).lower(),
+        str(info.reason not in ("INVALID_REQUEST", "IDEMPOTENCY_KEY_REUSED", "QUOTA_EXCEEDED")).lower(),
     )
     assert facts == tuple(trailers[f"raftcache-{name}"] for name in ("reason", "definite", "transient"))
     return facts[:2]
@@ -83,8 +83,8 @@ async def test_a_key_with_another_request_is_refused(bench: ServerHarness) -> No
     """That holds for other fields, and for the same bytes at another method."""
     await bench.kv.Increment(INCREMENT, metadata=KEY)
     other = kv_pb2.IncrementRequest(key=b"n", delta=2)
-    assert ("INVALID_REQUEST", "true") == await refusal(bench.kv.Increment(other, metadata=KEY))
-    assert ("INVALID_REQUEST", "true") == await refusal(bench.kv.Delete(WRITES["Delete"], metadata=KEY))
+    assert ("IDEMPOTENCY_KEY_REUSED", "true") == await refusal(bench.kv.Increment(other, metadata=KEY))
+    assert ("IDEMPOTENCY_KEY_REUSED", "true") == await refusal(bench.kv.Delete(WRITES["Delete"], metadata=KEY))
     assert b"1" == await value(bench, b"n")
 
 
@@ -161,6 +161,24 @@ async def test_a_batch_keeps_its_key_through_a_split(bench: ServerHarness) -> No
     await bench.kv.Batch(APPENDS, metadata=KEY)
     bench.node.split(bench.node.shard_of(slot_of(b"log")), slot_of(b"log"), map_lags=True)
     assert [1, 2, 3] == [each.append.length for each in (await bench.kv.Batch(APPENDS, metadata=KEY)).results]
+
+
+async def test_a_longer_batch_under_a_used_key_is_refused(bench: ServerHarness) -> None:
+    """Its additional writes to the slot are not applied either."""
+    await bench.kv.Batch(kv_pb2.BatchRequest(operations=APPENDS.operations[:1]), metadata=KEY)
+    assert "IDEMPOTENCY_KEY_REUSED" == (await refusal(bench.kv.Batch(APPENDS, metadata=KEY)))[0]
+    assert b"a" == await value(bench, b"log")
+
+
+async def test_a_dropped_result_does_not_fail_its_batch(bench: ServerHarness) -> None:
+    """No retry would bring it back. A transaction that only reads stores no result at all."""
+    await bench.kv.Put(kv_pb2.PutRequest(key=b"{k}large", value=bytes(150_000)))
+    reads = [get_item(b"{k}large")] * 2
+    batch = kv_pb2.BatchRequest(
+        operations=[{"transaction": {"then": each}} for each in ([*reads, put_item(b"k", b"")], reads)]
+    )
+    attempts = [(await bench.kv.Batch(batch, metadata=KEY)).results for _ in range(2)]
+    assert ["", "", "RESULT_DROPPED", ""] == [each.error.reason for results in attempts for each in results]
 
 
 async def test_a_batch_may_not_write_a_key_that_it_has_read(bench: ServerHarness) -> None:

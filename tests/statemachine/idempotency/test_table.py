@@ -53,7 +53,7 @@ def test_a_key_belongs_to_one_request_of_one_user() -> None:
     """Another request is refused even in another slot, and another user has keys of its own."""
     shard = Shard()
     write(shard, token(1))
-    assert "INVALID_REQUEST" == write(shard, token(1, request=1), Put(b"other", b"")).reason
+    assert "IDEMPOTENCY_KEY_REUSED" == write(shard, token(1, request=1), Put(b"other", b"")).reason
     assert (None, 2, 1) == (shard.get(b"other"), write(shard, token(1, user=5)).value, write(shard, token(1)).value)
 
 
@@ -89,7 +89,7 @@ def test_a_result_too_large_to_keep_is_not_produced_again() -> None:
     shard, key, swap = Shard(), token(1, batch_bytes_max=100), Put(b"k", b"new", return_previous=True)
     shard.one(Put(b"k", bytes(200)))
     assert bytes(200) == write(shard, key, swap).previous.value
-    assert ("OUTCOME_UNKNOWN", 2) == (write(shard, key, swap).reason, shard.machine.revision)
+    assert ("RESULT_DROPPED", 2) == (write(shard, key, swap).reason, shard.machine.revision)
 
 
 def test_a_full_table_refuses_new_keys_and_leaves_room_for_other_users() -> None:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import IdempotencyKeyReused, RaftCacheError
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.grpc.idempotency import IdempotentBatch
@@ -308,8 +308,9 @@ class BatchRunner:
         self._advance(complete)
 
     def _maybe_fail_batch(self, batch: Batch, error: RaftCacheError) -> bool:
-        """Ends an `idempotent` batch if a retry may overcome `error`, and returns whether it did."""
-        if batch.idempotent is None or error.reason not in TRANSIENT_REASONS:
+        """Ends an `idempotent` batch if a retry may overcome `error` or its key is in use, and returns whether it did."""
+        is_reused = isinstance(error, IdempotencyKeyReused)
+        if batch.idempotent is None or not (error.reason in TRANSIENT_REASONS or is_reused):
             return False
         batch.error = error
         self.stop()
