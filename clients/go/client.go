@@ -31,6 +31,7 @@ type Client struct {
 	authorization atomic.Pointer[string]
 	nodes         []*node
 	turn          atomic.Uint64
+	inFlight      chan struct{} // It has an element for each attempt that counts towards inFlightMax.
 
 	ctx        context.Context // Close cancels it.
 	cancel     context.CancelFunc
@@ -56,6 +57,7 @@ func Connect(ctx context.Context, url string) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{config: config, headers: []string{"raftcache-reply-bytes-max", strconv.Itoa(1 << 30)}}
+	c.inFlight = make(chan struct{}, inFlightMax)
 	c.authorization.Store(&authorization)
 	c.turn.Store(uint64(time.Now().UnixMicro())) // Clients begin at different nodes.
 	c.ctx, c.cancel = context.WithCancel(context.Background())

@@ -183,6 +183,19 @@ func TestWatchResumesAfterSilenceBetweenFragments(t *testing.T) {
 	is(t, ErrCompacted, w.Err())
 }
 
+func TestBurstHoldsUpWritesButNoRenewal(t *testing.T) {
+	c := scripted(t, func(_ int32, call grpc.ServerStream) error { return call.SendMsg(&pb.KeepAliveResponse{}) })
+	for i := 0; i < inFlightMax; i++ {
+		c.waitForTurn(background, write)
+	}
+	ctx, cancel := context.WithTimeout(background, 50*time.Millisecond)
+	defer cancel()
+	err := errorOf(c.Put(ctx, "k", nil))
+	is(t, context.DeadlineExceeded, err)
+	equal(t, false, errors.Is(err, ErrOutcomeUnknown))
+	is(t, nil, (&Lease{client: c, ttl: time.Hour}).renew(background))
+}
+
 func TestLeaseIsLostWithoutRenewals(t *testing.T) {
 	c := scripted(t, func(_ int32, call grpc.ServerStream) error { return hang(call) })
 	<-must(c.keepAlive(background, 7, time.Second, time.Now())).Context().Done()

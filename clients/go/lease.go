@@ -194,7 +194,7 @@ func (l *Lock) wait(ctx context.Context) error {
 			return ctx.Err()
 		}
 		var response pb.ObserveLockResponse
-		if err := l.client.call(ctx, read, "ObserveLock", request, &response); err != nil {
+		if err := l.client.call(ctx, waitingRead, "ObserveLock", request, &response); err != nil {
 			return err
 		}
 		if l.Token = response.Token; response.Lease == 0 {

@@ -24,13 +24,16 @@ const (
 	firstAttemptTimeout = 3 * time.Second
 	firstBackoff        = 20 * time.Millisecond
 	backoffMax          = 640 * time.Millisecond
+	// Further reads and writes wait in the client. Otherwise a burst takes all streams, and leases cannot be renewed.
+	inFlightMax = 256
 )
 
-// callKind says what a repeated attempt could do.
+// callKind says what a repeated attempt could do. Only read and write count towards inFlightMax.
 type callKind int
 
 const (
 	read            callKind = iota
+	waitingRead              // It waits for an event or a lock.
 	repeatableWrite          // It needs no idempotency key, and so works even if the nodes' table of keys is full.
 	write
 )
@@ -71,12 +74,17 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 		}
 		headers.Set("idempotency-key", base64.RawURLEncoding.EncodeToString(key[:]))
 	}
-	if n == nil {
-		n = c.pick(nil)
-	}
 	last, definite := newError(ErrUnavailable, "nothing was sent"), true
 	attemptTimeout, backoff := firstAttemptTimeout, firstBackoff
-	for count := 1; ctx.Err() == nil && c.ctx.Err() == nil && time.Since(began) < timeoutMax; count++ {
+	for count := 1; ; count++ {
+		release := c.waitForTurn(ctx, kind)
+		if ctx.Err() != nil || c.ctx.Err() != nil || time.Since(began) >= timeoutMax {
+			release()
+			break
+		}
+		if n == nil || count > 1 {
+			n = c.pick(n)
+		}
 		authorization := *c.authorization.Load()
 		if authorization != "" {
 			headers.Set("authorization", authorization)
@@ -87,10 +95,11 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 			attemptTimeout *= 2
 		}
 		stop()
+		release()
 		if failure == nil {
 			return nil
 		}
-		if definite = definite && (failure.Definite || kind == read); !definite {
+		if definite = definite && (failure.Definite || kind == read || kind == waitingRead); !definite {
 			headers.Set("grpc-previous-rpc-attempts", strconv.Itoa(count))
 		}
 		last, failure.Definite = failure, definite
@@ -102,7 +111,6 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 		if backoff < backoffMax {
 			backoff *= 2
 		}
-		n = c.pick(n)
 	}
 	if last.cause = ctx.Err(); c.ctx.Err() != nil {
 		last.Reason, last.Message = ErrClosed, "the client is closed"
@@ -113,6 +121,18 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 		last.Message = fmt.Sprintf("%v; last attempt: %s", last.cause, last.Message)
 	}
 	return last
+}
+
+// waitForTurn waits until an attempt may be sent, or ctx ends.
+func (c *Client) waitForTurn(ctx context.Context, kind callKind) (release func()) {
+	if kind == read || kind == write {
+		select {
+		case c.inFlight <- struct{}{}:
+			return func() { <-c.inFlight }
+		case <-ctx.Done():
+		}
+	}
+	return func() {}
 }
 
 // attemptContext returns a context that ends after timeout, or once n is unhealthy while another node is healthy.

@@ -51,7 +51,7 @@ func (c *Client) WatchFrom(ctx context.Context, keys Range, position string) (*W
 	}
 	w := &Watcher{client: c, create: create, position: position}
 	w.ctx, w.cancel = context.WithCancel(ctx)
-	if err := c.retry(w.ctx, read, nil, w.attempt); err != nil {
+	if err := c.retry(w.ctx, waitingRead, nil, w.attempt); err != nil {
 		w.Close()
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func (c *Client) WatchFrom(ctx context.Context, keys Range, position string) (*W
 func (w *Watcher) Next() bool {
 	for len(w.pending) == 0 && w.err == nil {
 		w.position = w.create.Position
-		w.err = w.client.retry(w.ctx, read, w.node, w.attempt)
+		w.err = w.client.retry(w.ctx, waitingRead, w.node, w.attempt)
 	}
 	if w.err != nil {
 		w.Close()
