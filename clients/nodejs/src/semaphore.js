@@ -2,6 +2,8 @@
 export class Semaphore {
   #free;
   #waiters = new Set();
+  /** A new iterator would have to skip all deleted waiters, which takes quadratic time in a burst. */
+  #queue = this.#waiters.values();
 
   constructor(permits) {
     this.#free = permits;
@@ -28,8 +30,7 @@ export class Semaphore {
   }
 
   release() {
-    const [first] = this.#waiters;
-    if (first) first(true);
+    if (this.#waiters.size > 0) this.#queue.next().value(true);
     else this.#free += 1;
   }
 }
