@@ -13,14 +13,10 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	health "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 
 	pb "raftcache/v1"
 )
-
-// healthPeriod is how long a node may take to report its health: ten times the longest stall that it allows itself.
-const healthPeriod = time.Second
 
 // Client is a connection to a cluster. It is safe for concurrent use, and one is enough for a program.
 //
@@ -37,12 +33,6 @@ type Client struct {
 	cancel     context.CancelFunc
 	mutex      sync.Mutex // It keeps goroutines from being added after Close.
 	goroutines sync.WaitGroup
-}
-
-type node struct {
-	address string
-	conn    *grpc.ClientConn
-	healthy atomic.Bool
 }
 
 // Connect signs in to the cluster at raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...].
@@ -77,13 +67,13 @@ func (c *Client) Close() error {
 	c.cancel()
 	c.mutex.Unlock()
 	for _, n := range c.nodes {
-		n.conn.Close()
+		n.close()
 	}
 	c.goroutines.Wait()
 	return nil
 }
 
-// dial uses Dial and WithInsecure, which all of grpc-go 1.x supports, because Debian 12 lacks their successors.
+// dial adds the nodes. All of grpc-go 1.x supports Dial and WithInsecure, and Debian 12 lacks their successors.
 func (c *Client) dial() error {
 	security := grpc.WithInsecure()
 	if c.config.tls {
@@ -95,17 +85,21 @@ func (c *Client) dial() error {
 	}
 	// gRPC's default backoff would leave a restarted node unused for up to two minutes.
 	reconnect := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second}
+	options := []grpc.DialOption{
+		security, grpc.WithNoProxy(),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
+		// On a slow network, a ping waits behind the data that was sent before it.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
+	}
 	for _, address := range c.config.addresses {
-		conn, err := grpc.Dial("passthrough:///"+address, security, grpc.WithNoProxy(),
-			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
-			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
-		if err != nil {
-			return newError(ErrConfig, "%v", err)
+		n := &node{address: address, options: options, pools: map[callKind][]*connection{}}
+		conn, failure := n.reserve(control)
+		if failure != nil {
+			return failure
 		}
-		n := &node{address: address, conn: conn}
 		c.nodes = append(c.nodes, n)
-		c.spawn(func() { n.monitor(c.ctx) })
+		c.spawn(func() { n.monitor(c.ctx, conn) })
 	}
 	return nil
 }
@@ -116,7 +110,7 @@ func (c *Client) identifyCluster(ctx context.Context) error {
 	var problems []string
 	unreachable := map[*node]bool{}
 	err := c.retry(ctx, read, nil, func(ctx context.Context, n *node) *Error {
-		failure := n.invoke(ctx, "ShardMap", &pb.ShardMapRequest{}, &response)
+		failure := n.invoke(ctx, read, "ShardMap", &pb.ShardMapRequest{}, &response)
 		if failure != nil && failure.noReply && ctx.Err() == nil && !unreachable[n] {
 			unreachable[n] = true
 			if problems = append(problems, failure.Message); len(problems) == len(c.nodes) {
@@ -142,28 +136,6 @@ func (c *Client) spawn(task func()) bool {
 		task()
 	}()
 	return true
-}
-
-// monitor follows the node's health. It asks anew in each period, because a hung node leaves an old stream open.
-func (n *node) monitor(ctx context.Context) {
-	for ctx.Err() == nil {
-		period, cancel := context.WithCancel(ctx)
-		timer := time.AfterFunc(healthPeriod, cancel)
-		answered := false
-		stream, err := health.NewHealthClient(n.conn).Watch(period, &health.HealthCheckRequest{}, grpc.WaitForReady(true))
-		for err == nil {
-			var response *health.HealthCheckResponse
-			if response, err = stream.Recv(); err == nil {
-				answered = true
-				n.healthy.Store(response.Status == health.HealthCheckResponse_SERVING)
-			}
-		}
-		if !answered || period.Err() == nil {
-			n.healthy.Store(false)
-		}
-		<-period.Done()
-		timer.Stop()
-	}
 }
 
 // pick returns the healthy nodes in turn, or all nodes if none is healthy. It avoids the node that has just failed.

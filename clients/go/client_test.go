@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	pb "raftcache/v1"
@@ -65,7 +66,7 @@ func connect(t *testing.T, url string) *Client {
 // scriptedNode serves a node whose calls, apart from ShardMap, are numbered from 1 and passed to script.
 func scriptedNode(t *testing.T, script func(number int32, call grpc.ServerStream) error) (string, *health.Server) {
 	var calls atomic.Int32
-	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
+	server := grpc.NewServer(grpc.MaxConcurrentStreams(1000), grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(call); method == service+"ShardMap" {
 			return call.SendMsg(&pb.ShardMapResponse{})
 		}
@@ -157,6 +158,50 @@ func TestCutOffNodeGetsNoCallsUntilItServesAgain(t *testing.T) {
 	}
 	state.Resume()
 	waitUntil(func() bool { return must(c.Increment(background, "k", 1)) == 1 })
+}
+
+func TestTransferHasTheWholeTimeoutAndItsOwnConnection(t *testing.T) {
+	calls := make(chan context.Context, 100)
+	c := scripted(t, func(_ int32, call grpc.ServerStream) error {
+		calls <- call.Context()
+		return call.SendMsg(&pb.IncrementResponse{})
+	})
+	began := time.Now()
+	must(c.Increment(background, "k", 1))
+	is(t, nil, (&Lease{client: c, ttl: time.Hour}).renew(background))
+	transfer, renewal := <-calls, <-calls
+	deadline, _ := transfer.Deadline()
+	equal(t, true, deadline.Sub(began) > defaultTimeout-time.Second)
+	first, _ := peer.FromContext(transfer)
+	second, _ := peer.FromContext(renewal)
+	equal(t, false, first.Addr.String() == second.Addr.String())
+}
+
+func TestAttemptMovesOnWhenItsNodeTurnsUnhealthy(t *testing.T) {
+	arrived := make(chan bool, 100)
+	first, state := scriptedNode(t, func(_ int32, call grpc.ServerStream) error { arrived <- true; return hang(call) })
+	second, _ := scriptedNode(t, func(_ int32, call grpc.ServerStream) error { return call.SendMsg(&pb.IncrementResponse{}) })
+	c := connect(t, first+","+second)
+	waitUntil(c.nodes[0].healthy.Load)
+	go func() { <-arrived; state.Shutdown() }()
+	for c.nodes[0].healthy.Load() {
+		must(c.Increment(background, "k", 1))
+	}
+}
+
+func TestWatchersGetMoreConnectionsAndGiveTheirStreamsBack(t *testing.T) {
+	c := scripted(t, func(_ int32, call grpc.ServerStream) error {
+		call.SendMsg(&pb.WatchResponse{Created: true})
+		return hang(call)
+	})
+	ctx, cancel := context.WithCancel(background)
+	for i := 0; i < 1001; i++ {
+		must(c.Watch(ctx, Key("k")))
+	}
+	cancel()
+	pool := c.nodes[0].pools[waitingRead]
+	equal(t, 2, len(pool))
+	waitUntil(func() bool { return pool[0].streams.Load() == 0 })
 }
 
 func TestWatchResumesAfterSilenceBetweenFragments(t *testing.T) {

@@ -73,7 +73,7 @@ func awaitCleanup[T any](ctx context.Context, done <-chan T) (result T, ok bool)
 }
 
 func (c *Client) revoke(id uint64) error {
-	return c.call(c.ctx, repeatableWrite, "RevokeLease", &pb.RevokeLeaseRequest{Lease: id}, &pb.RevokeLeaseResponse{})
+	return c.call(c.ctx, control, "RevokeLease", &pb.RevokeLeaseRequest{Lease: id}, &pb.RevokeLeaseResponse{})
 }
 
 // keepAlive starts the renewals of a lease whose grant was sent at sentAt.
@@ -101,11 +101,11 @@ func (c *Client) keepAlive(ctx context.Context, id uint64, ttl time.Duration, se
 }
 
 func (l *Lease) renew(ctx context.Context) error {
-	return l.client.retry(ctx, repeatableWrite, nil, func(ctx context.Context, n *node) *Error {
+	return l.client.retry(ctx, control, nil, func(ctx context.Context, n *node) *Error {
 		ctx, cancel := context.WithTimeout(ctx, l.ttl/3) // A hung node must leave time to try another.
 		defer cancel()
 		sentAt := time.Now()
-		failure := n.invoke(ctx, "KeepAlive", &pb.KeepAliveRequest{Lease: l.ID}, &pb.KeepAliveResponse{})
+		failure := n.invoke(ctx, control, "KeepAlive", &pb.KeepAliveRequest{Lease: l.ID}, &pb.KeepAliveResponse{})
 		if failure == nil {
 			l.renewedAt.Store(&sentAt)
 		}

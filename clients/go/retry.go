@@ -20,38 +20,43 @@ const (
 	defaultTimeout = 30 * time.Second
 	// Nodes keep an idempotency key for five minutes. The rest of that time is a margin for delayed attempts.
 	timeoutMax = 2 * time.Minute
-	// An election or the recall of a cached key takes up to two seconds. The timeout doubles whenever it is reached.
+	// This bounds control calls and waiting reads, and doubles whenever it is reached. An election takes up to two seconds.
 	firstAttemptTimeout = 3 * time.Second
 	firstBackoff        = 20 * time.Millisecond
 	backoffMax          = 640 * time.Millisecond
-	// Further reads and writes wait in the client. Otherwise a burst takes all streams, and leases cannot be renewed.
+	// Further reads and writes wait in the client, so that a burst does not overload the nodes.
 	inFlightMax = 256
 )
 
-// callKind says what a repeated attempt could do. Only read and write count towards inFlightMax.
+// callKind says what a repeated attempt could do, and selects the connection. Only read and write count towards inFlightMax.
 type callKind int
 
 const (
-	read            callKind = iota
-	waitingRead              // It waits for an event or a lock.
-	repeatableWrite          // It needs no idempotency key, and so works even if the nodes' table of keys is full.
+	read        callKind = iota
+	waitingRead          // It waits for an event or a lock.
+	control              // It renews or revokes a lease. It needs no idempotency key, and so works even if the nodes' table of keys is full.
 	write
 )
 
 func (c *Client) call(ctx context.Context, kind callKind, method string, request, response any) error {
 	return c.retry(ctx, kind, nil, func(ctx context.Context, n *node) *Error {
-		return n.invoke(ctx, method, request, response)
+		return n.invoke(ctx, kind, method, request, response)
 	})
 }
 
-func (n *node) invoke(ctx context.Context, method string, request, response any) *Error {
+func (n *node) invoke(ctx context.Context, kind callKind, method string, request, response any) *Error {
+	conn, failure := n.reserve(kind)
+	if failure != nil {
+		return failure
+	}
+	defer conn.streams.Add(-1)
 	var trailer metadata.MD
 	var receiver peer.Peer
-	err := n.conn.Invoke(ctx, service+method, request, response, grpc.Trailer(&trailer), grpc.Peer(&receiver))
+	err := conn.Invoke(ctx, service+method, request, response, grpc.Trailer(&trailer), grpc.Peer(&receiver))
 	if err == nil {
 		return nil
 	}
-	failure := errorFromStatus(err, trailer)
+	failure = errorFromStatus(err, trailer)
 	failure.Definite = failure.Definite || failure.noReply && receiver.Addr == nil // It was never sent.
 	return failure
 }
@@ -76,6 +81,9 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 	}
 	last, definite := newError(ErrUnavailable, "nothing was sent"), true
 	attemptTimeout, backoff := firstAttemptTimeout, firstBackoff
+	if kind == read || kind == write {
+		attemptTimeout = timeoutMax // A large value may take long, so only the node's health ends the attempt early.
+	}
 	for count := 1; ; count++ {
 		release := c.waitForTurn(ctx, kind)
 		if ctx.Err() != nil || c.ctx.Err() != nil || time.Since(began) >= timeoutMax {
@@ -91,7 +99,7 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 		}
 		attemptCtx, stop := c.attemptContext(metadata.NewOutgoingContext(ctx, headers.Copy()), n, attemptTimeout)
 		failure := attempt(attemptCtx, n)
-		if attemptCtx.Err() != nil {
+		if attemptCtx.Err() == context.DeadlineExceeded {
 			attemptTimeout *= 2
 		}
 		stop()
@@ -136,12 +144,8 @@ func (c *Client) waitForTurn(ctx context.Context, kind callKind) (release func()
 }
 
 // attemptContext returns a context that ends after timeout, or once n is unhealthy while another node is healthy.
-// A raised timeout is never cut short, because a large value on a slow network delays the health reports too.
 func (c *Client) attemptContext(ctx context.Context, n *node, timeout time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
-	if timeout > firstAttemptTimeout {
-		return ctx, cancel
-	}
 	timer := time.AfterFunc(healthPeriod/10, func() {
 		for c.sleep(ctx, healthPeriod/10) {
 			for _, other := range c.nodes {

@@ -118,10 +118,16 @@ func (w *Watcher) attempt(ctx context.Context, n *node) *Error {
 // receive opens a stream if there is none, and reads up to the next position. A failure drops the fragments before it.
 func (w *Watcher) receive() *Error {
 	if w.stream == nil {
-		stream, err := w.node.conn.NewStream(w.streamCtx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, service+"Watch")
+		conn, failure := w.node.reserve(waitingRead)
+		if failure != nil {
+			return failure
+		}
+		stream, err := conn.NewStream(w.streamCtx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, service+"Watch")
 		if err != nil {
+			conn.streams.Add(-1)
 			return errorFromStatus(err, nil)
 		}
+		go func() { <-stream.Context().Done(); conn.streams.Add(-1) }()
 		w.stream = stream
 		_ = stream.SendMsg(&pb.WatchRequest{Action: &pb.WatchRequest_Create{Create: w.create}}) // RecvMsg reports its failure.
 	}
