@@ -1,12 +1,12 @@
 // Sends requests to the healthy nodes in turn, and retries them. All attempts of a write have the same bytes and the same
-// idempotency key, so the cluster applies it once.
+// idempotency key, so the cluster applies it once. An attempt may take long, as for a large value, while its node is healthy.
 
 import { randomInt, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Metadata } from "@grpc/grpc-js";
 
-import { Endpoint } from "./endpoint.js";
+import { CHECK_INTERVAL_MS, Endpoint } from "./endpoint.js";
 import { cancelled, closed, RaftCacheError } from "./errors.js";
 import { checkRequest, decode, encode, methods } from "./messages.js";
 import { Semaphore } from "./semaphore.js";
@@ -15,10 +15,12 @@ import { parseUrl } from "./url.js";
 /** Nodes keep an idempotency key for five minutes. The rest is a margin for delayed attempts. */
 const WRITE_MS_MAX = 120_000;
 const BACKOFF_MS_MAX = 500;
-/** Further attempts wait in the client. Otherwise a burst of calls would make all of them time out, again and again. */
+/** Further attempts in the pool "data" wait in the client, so that a burst does not overload the nodes. */
 const IN_FLIGHT_MAX = 256;
-/** These bypass that limit: a renewal must not wait, and a wait for a lock must not hold up other calls. */
-const UNLIMITED = ["KeepAlive", "RevokeLease", "ObserveLock"];
+/** The methods that do not use the pool "data": a renewal must not wait, and a wait for a lock must not hold up others. */
+const POOLS = { KeepAlive: "control", RevokeLease: "control", ObserveLock: "waiting" };
+/** The timeout of a first attempt in the pool "control". */
+const CONTROL_MS = 2_000;
 /** The highest value of the nodes' `limits.batch_reply_bytes_max`. */
 const REPLY_BYTES_MAX = 2 ** 30;
 const READS = ["Get", "TimeToLive", "Scan", "RandomKey", "GetLease", "ObserveLock", "ShardMap"];
@@ -44,16 +46,17 @@ export class Cluster {
   /** The abort controllers of the calls in progress. */
   #calls = new Set();
   #inFlight = new Semaphore(IN_FLIGHT_MAX);
+  #monitor;
   #isClosed = false;
 
-  constructor(url, { timeoutMs = 30_000, attemptTimeoutMs = 2_000, ...unknown }) {
-    if (!(timeoutMs > 0 && attemptTimeoutMs > 0) || Object.keys(unknown).length > 0) {
-      throw new RaftCacheError("CONFIG", "the options are timeoutMs and attemptTimeoutMs, and must be positive");
+  constructor(url, { timeoutMs = 30_000, ...unknown }) {
+    if (!(timeoutMs > 0) || Object.keys(unknown).length > 0) {
+      throw new RaftCacheError("CONFIG", "the only option is timeoutMs, which must be positive");
     }
     this.#url = parseUrl(url);
     this.#authorization = this.#url.readAuthorization();
     this.#endpoints = this.#url.addresses.map((address) => new Endpoint(address, this.#url.tls));
-    Object.assign(this, { namespace: this.#url.namespace, timeoutMs, attemptTimeoutMs });
+    Object.assign(this, { namespace: this.#url.namespace, timeoutMs });
   }
 
   async call(method, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs, ...request }) {
@@ -69,18 +72,20 @@ export class Cluster {
       return endpoint.unary(`/raftcache.v1.KvService/${method}`, data, options);
     };
     if (key) timeoutMs = Math.min(timeoutMs, WRITE_MS_MAX);
-    const isLimited = !UNLIMITED.includes(method);
-    return decode(method, await this.retry(attempt, { signal, timeoutMs, attemptTimeoutMs, isWrite, isLimited }));
+    const pool = POOLS[method] ?? "data";
+    if (pool === "control") attemptTimeoutMs = Math.min(attemptTimeoutMs ?? Infinity, CONTROL_MS);
+    return decode(method, await this.retry(attempt, { signal, timeoutMs, attemptTimeoutMs, isWrite, pool }));
   }
 
-  /** Calls `attempt(endpoint, {metadata, timeoutMs, signal})` until it succeeds, fails for good, or the time is over. */
-  async retry(attempt, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs = this.attemptTimeoutMs, isWrite, isLimited }) {
+  /** Calls `attempt(endpoint, {pool, metadata, timeoutMs, signal})` until it succeeds, fails for good, or the time is over. */
+  async retry(attempt, { signal, timeoutMs = this.timeoutMs, attemptTimeoutMs = WRITE_MS_MAX, isWrite, pool }) {
     checkRequest(timeoutMs > 0, "timeoutMs must be positive");
     const elapsed = stopwatch();
     const controller = new AbortController();
     const abort = () => controller.abort();
     signal?.addEventListener("abort", abort);
     this.#calls.add(controller);
+    this.#monitor ??= setInterval(() => this.#leaveUnhealthyNodes(), CHECK_INTERVAL_MS).unref();
     let unknownAttempts = 0;
     let lastError;
     try {
@@ -89,13 +94,13 @@ export class Cluster {
         if (this.#isClosed) throw closed();
         if (elapsed() >= timeoutMs) throw this.#timedOut(timeoutMs, lastError, unknownAttempts > 0);
         const waitMs = Math.min(timeoutMs - elapsed(), WRITE_MS_MAX);
-        if (isLimited && !(await this.#inFlight.acquire(waitMs, controller.signal))) continue;
+        if (pool === "data" && !(await this.#inFlight.acquire(waitMs, controller.signal))) continue;
         const startMs = elapsed();
         const authorization = this.#authorization;
         const metadata = new Metadata();
         if (authorization) metadata.set("authorization", authorization);
         if (unknownAttempts > 0) metadata.set("grpc-previous-rpc-attempts", String(unknownAttempts));
-        const options = { metadata, timeoutMs: Math.min(attemptTimeoutMs, timeoutMs - startMs), signal: controller.signal };
+        const options = { pool, metadata, timeoutMs: Math.min(attemptTimeoutMs, timeoutMs - startMs), signal: controller.signal };
         let [endpoint, isSent] = [undefined, false];
         try {
           if (controller.signal.aborted || startMs >= timeoutMs) continue;
@@ -115,11 +120,11 @@ export class Cluster {
           if (controller.signal.aborted) continue;
           if (!error.retryable && !this.#hasNewSecret(error, authorization)) throw error;
           if (error.reason === "UNAVAILABLE") endpoint.suspect();
-          // The request may just need longer, for example for a large value.
+          // The network may just be slow.
           if (elapsed() - startMs > 0.9 * attemptTimeoutMs) attemptTimeoutMs = Math.min(1.5 * attemptTimeoutMs, WRITE_MS_MAX);
           lastError = error;
         } finally {
-          if (isLimited) this.#inFlight.release();
+          if (pool === "data") this.#inFlight.release();
         }
         await pause(Math.min((backoffMs * (1 + Math.random())) / 2, timeoutMs - elapsed()), controller.signal);
       }
@@ -129,6 +134,20 @@ export class Cluster {
     } finally {
       signal?.removeEventListener("abort", abort);
       this.#calls.delete(controller);
+    }
+  }
+
+  /** Runs periodically while calls are in progress. An attempt is given up only if another node can take it. */
+  #leaveUnhealthyNodes() {
+    if (this.#calls.size === 0) {
+      clearInterval(this.#monitor);
+      this.#monitor = undefined;
+      return;
+    }
+    const isAnyServing = this.#endpoints.some(({ state }) => state === "serving");
+    for (const endpoint of this.#endpoints) {
+      if (isAnyServing && ["down", "not serving"].includes(endpoint.state)) endpoint.cancelAttempts();
+      endpoint.maybeCheck();
     }
   }
 
@@ -170,6 +189,7 @@ export class Cluster {
 
   close() {
     this.#isClosed = true;
+    clearInterval(this.#monitor);
     for (const controller of this.#calls) controller.abort();
     for (const endpoint of this.#endpoints) endpoint.close();
   }

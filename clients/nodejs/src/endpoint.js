@@ -1,4 +1,4 @@
-// The channel to one address of the URL, and the health of the node there.
+// The channels to one address of the URL, and the health of the node there.
 //
 // grpc-js does not check health by itself. The checks here run only while the client is used, so an idle client sends
 // nothing and does not keep its process alive.
@@ -10,9 +10,11 @@ import { Client, credentials, Metadata } from "@grpc/grpc-js";
 
 import { closed, fromGrpc } from "./errors.js";
 
-const CHECK_INTERVAL_MS = 250;
+export const CHECK_INTERVAL_MS = 250;
 const CHECK_TIMEOUT_MS = 2_000;
 const KEEPALIVE_MS = 10_000;
+/** A node serves 1,000 streams on a connection. The rest is a margin for those that it is still ending. */
+const STREAMS_MAX = 900;
 /** A serialised `grpc.health.v1.HealthCheckResponse` with the status SERVING. */
 const SERVING = Buffer.from([8, 1]);
 const CHANNEL_OPTIONS = {
@@ -23,7 +25,8 @@ const CHANNEL_OPTIONS = {
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 1_000,
   "grpc.keepalive_time_ms": KEEPALIVE_MS,
-  "grpc.keepalive_timeout_ms": 5_000,
+  // On a slow network, a ping waits behind the data that was sent before it.
+  "grpc.keepalive_timeout_ms": 15_000,
   // The client must see every attempt, to know whether a write may have been applied.
   "grpc.enable_retries": 0,
   "grpc.enable_http_proxy": 0,
@@ -41,7 +44,9 @@ export class Endpoint {
   #checkAt = 0;
   #closing = new AbortController();
   #sockets = new Set();
-  #stub;
+  #newStub;
+  /** Each kind of call has its own channels, so that it never waits behind another kind. A channel is `{stub, calls}`. */
+  #pools = { control: [], data: [], waiting: [] };
 
   constructor(address, tls) {
     const host = address.replace(/^\[|\]?:\d+$/g, "");
@@ -50,14 +55,14 @@ export class Endpoint {
     this.#trackSockets(security);
     // TLS forbids an IP address as the server name. The certificate is still verified against `host`.
     const serverName = tls && isIP(host) && { "grpc.ssl_target_name_override": "raftcache" };
-    this.#stub = new Client(`dns:${address}`, security, { ...CHANNEL_OPTIONS, ...serverName });
+    this.#newStub = () => new Client(`dns:${address}`, security, { ...CHANNEL_OPTIONS, ...serverName });
   }
 
   async maybeCheck() {
     if (performance.now() < this.#checkAt) return;
     this.#checkAt = Infinity;
     try {
-      const options = { metadata: new Metadata(), timeoutMs: CHECK_TIMEOUT_MS, signal: this.#closing.signal };
+      const options = { pool: "control", metadata: new Metadata(), timeoutMs: CHECK_TIMEOUT_MS, signal: this.#closing.signal };
       const response = await this.unary("/grpc.health.v1.Health/Check", Buffer.alloc(0), options);
       this.state = SERVING.equals(response) ? "serving" : "not serving";
     } catch (error) {
@@ -71,27 +76,44 @@ export class Endpoint {
     if (this.state === "serving") this.state = "suspect";
   }
 
-  unary(path, request, { metadata, timeoutMs, signal }) {
+  unary(path, request, { pool, metadata, timeoutMs, signal }) {
     return new Promise((resolve, reject) => {
       const options = { deadline: Date.now() + Math.ceil(timeoutMs) };
       const cancel = () => call.cancel();
-      const call = this.#stub.makeUnaryRequest(path, unchanged, unchanged, request, metadata, options, (error, response) => {
+      const { stub, calls } = this.#channel(pool);
+      const call = stub.makeUnaryRequest(path, unchanged, unchanged, request, metadata, options, (error, response) => {
+        calls.delete(call);
         signal.removeEventListener("abort", cancel);
         if (error) reject(fromGrpc(error));
         else resolve(response);
       });
+      calls.add(call);
       signal.addEventListener("abort", cancel);
     });
   }
 
   stream(path, metadata) {
-    return this.#stub.makeBidiStreamRequest(path, unchanged, unchanged, metadata);
+    const { stub, calls } = this.#channel("waiting");
+    const call = stub.makeBidiStreamRequest(path, unchanged, unchanged, metadata);
+    calls.add(call);
+    return call.on("status", () => calls.delete(call));
+  }
+
+  /** Makes the attempts in progress fail, apart from the control calls, which have short timeouts. */
+  cancelAttempts() {
+    for (const { calls } of [...this.#pools.data, ...this.#pools.waiting]) calls.forEach((call) => call.cancel());
   }
 
   close() {
     this.#closing.abort();
-    this.#stub.close();
+    for (const { stub } of Object.values(this.#pools).flat()) stub.close();
     for (const socket of this.#sockets) socket.destroy();
+  }
+
+  #channel(pool) {
+    let channel = this.#pools[pool].find(({ calls }) => calls.size < STREAMS_MAX);
+    if (!channel) this.#pools[pool].push((channel = { stub: this.#newStub(), calls: new Set() }));
+    return channel;
   }
 
   /** grpc-js never ends a handshake with a hung node, which keeps the process alive. Only this hook shows its sockets. */

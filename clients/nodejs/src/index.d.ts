@@ -77,10 +77,8 @@ export type Guard = { lock: Bytes; token: bigint };
 export type EventKind = "put" | "delete" | "expired" | "evicted";
 
 export type ClientOptions = {
-  /** How long a call may take with all its attempts; by default 30,000. A write ends after two minutes at the latest. */
+  /** How long a call may take with all its waiting and attempts; by default 30,000. A write ends within two minutes. */
   timeoutMs?: number;
-  /** How long a call waits for one node before it tries the next; by default 2,000. It grows with each timeout. */
-  attemptTimeoutMs?: number;
 };
 export type CallOptions = { signal?: AbortSignal; timeoutMs?: number };
 /** `namespace` overrides that of the URL. */

@@ -84,7 +84,7 @@ class Lease {
 
   async #keepAlive() {
     // A hung node must leave time to try the others.
-    const attemptTimeoutMs = Math.min(this.#cluster.attemptTimeoutMs, this.#ttlMs / 8);
+    const attemptTimeoutMs = this.#ttlMs / 8;
     while (!this.signal.aborted) {
       const timer = setTimeout(() => this.#lose(), this.#remainingMs());
       try {
@@ -120,7 +120,6 @@ export async function grantLease(cluster, cleanups, request) {
 export async function acquireLock(cluster, cleanups, request) {
   const { name, namespace, signal } = request;
   const observe = { name, namespace, signal, timeoutMs: Infinity, waitMs: OBSERVE_MS };
-  observe.attemptTimeoutMs = cluster.attemptTimeoutMs + OBSERVE_MS;
   for (;;) {
     let { lease, token } = await Lease.grant(cluster, cleanups, "Lock", request);
     if (!lease && request.ifFree) return undefined;

@@ -111,7 +111,7 @@ export class Watch {
       this.#responses = this.#stream[Symbol.asyncIterator]();
       return this.#read(timeoutMs);
     };
-    const created = await this.#cluster.retry(attempt, { signal: this.#closing.signal, timeoutMs: this.#timeoutMs });
+    const created = await this.#cluster.retry(attempt, { pool: "waiting", signal: this.#closing.signal, timeoutMs: this.#timeoutMs });
     this.position = created.position;
   }
 

@@ -14,7 +14,7 @@ const KV = loadSync("raftcache/v1/kv.proto", { includeDirs: ["proto"], longs: Nu
 const HEALTH = { Check: { path: "/grpc.health.v1.Health/Check", requestDeserialize: Object, responseSerialize: Buffer.from } };
 
 async function serve(t, handlers, isServing = () => true) {
-  const server = new grpc.Server();
+  const server = new grpc.Server({ "grpc.max_concurrent_streams": 1_000 });
   server.addService(KV, { ShardMap: (_, reply) => reply(null, { cluster: 42 }), ...handlers });
   server.addService(HEALTH, { Check: (_, reply) => reply(null, [8, isServing() ? 1 : 2]) });
   t.after(() => server.forceShutdown());
@@ -23,7 +23,7 @@ async function serve(t, handlers, isServing = () => true) {
 }
 
 function connect(t, url, options) {
-  const client = new Client(url, { attemptTimeoutMs: 30_000, ...options });
+  const client = new Client(url, options);
   t.after(() => client.close());
   return client;
 }
@@ -85,6 +85,53 @@ test("a burst of calls waits in the client, but a renewal does not", async (t) =
   calls.push(client.get("k"));
   for (const reply of held) reply(null, {});
   await Promise.all(calls);
+});
+
+test("calls that expire while they wait are not sent, and leave the queue in one pass", async (t) => {
+  const node = new EventEmitter();
+  const held = [];
+  const client = connect(t, await serve(t, { Put: (_, reply) => held.push(reply) === 256 && node.emit("full") }));
+  const calls = Array.from({ length: 256 }, () => client.put("k", "v"));
+  await once(node, "full");
+  for (let i = 0; i < 2_000; i += 1) calls.push(assert.rejects(client.get("k"), { message: /waiting to be sent/ }));
+  skipTime(t, 30_000);
+  // Each new iterator skips all deleted waiters, so one for each waiter would take quadratic time.
+  const { values } = Set.prototype;
+  t.after(() => (Set.prototype[Symbol.iterator] = values));
+  const { mock } = (Set.prototype[Symbol.iterator] = t.mock.method(Set.prototype, "values"));
+  for (const reply of held) reply(null, {});
+  await Promise.all(calls);
+  assert.ok(mock.callCount() < 2_000);
+});
+
+test("a transfer has the whole timeout, and shares no connection with renewals or lock waits", async (t) => {
+  const calls = [];
+  const record = (call, reply) => calls.push({ peer: call.getPeer(), deadline: call.getDeadline() }) && reply(null, {});
+  const handlers = { Put: record, KeepAlive: record, ObserveLock: record };
+  const client = connect(t, await serve(t, handlers), { timeoutMs: 100_000 });
+  const start = Date.now();
+  for (const method of Object.keys(handlers)) await client.call(method);
+  assert.ok(calls[0].deadline > start + 90_000);
+  assert.equal(new Set(calls.map(({ peer }) => peer)).size, 3);
+});
+
+test("an attempt moves on when its node turns unhealthy", async (t) => {
+  let hung;
+  const Put = (name) => (_, reply) => (hung ??= name) !== name && reply(null, {});
+  const addresses = await Promise.all(["a", "b"].map((name) => serve(t, { Put: Put(name) }, () => hung !== name)));
+  await connect(t, addresses.join()).put("k", "v");
+});
+
+test("watches get more connections as needed, and give their streams back", async (t) => {
+  const peers = [];
+  const Watch = (stream) => peers.push(stream.getPeer()) && stream.write({ created: true });
+  const client = connect(t, await serve(t, { Watch, Get: (_, reply) => reply(null, {}) }));
+  const first = await client.watch();
+  await Promise.all(Array.from({ length: 1_000 }, () => client.watch()));
+  first.close();
+  await client.get("k");
+  await client.watch();
+  assert.deepEqual([new Set(peers).size, peers.at(-1)], [2, peers[0]]);
 });
 
 test("a node gets calls only while it is serving", async (t) => {
