@@ -11,6 +11,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.lease_records import token_of
 from raftcache.statemachine.model.limits import CEILINGS
@@ -45,7 +46,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
-from raftcache.statemachine.split import open_commands
+from raftcache.statemachine.split import SplitCopyBatch, open_commands
 from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
@@ -388,3 +389,14 @@ def test_log_accepts_either_close_or_abort() -> None:
     assert not parent.ask(AbortSplit(ShardId(12))).succeeded
     assert not parent.ask(close(parent, 14)).succeeded
     assert (ShardPhase.CLOSED, 12) == (parent.machine.ownership.phase, parent.machine.ownership.split)
+
+
+def test_a_record_that_was_copied_ahead_of_the_pass_is_deleted_in_the_child() -> None:
+    """A new record may be copied before the pass reaches it. If it is deleted then, the pass never meets it."""
+    parent, tracker = LeasingShard(), SplitCopyTracker()
+    parent.machine.table.split_copy_tracker = tracker
+    batch = SplitCopyBatch(parent.machine.table, tracker, MIDDLE)
+    for operation in (Put(LOW, b"new"), Delete(LOW)):
+        parent.run(operation)
+        batch.add_changed(1 << 20)
+    assert [True, False] == [bool(record) for record in batch.parts[0].records]

@@ -31,6 +31,8 @@ class SplitCopyTracker:
         """The cost of each record that is new, or was written or deleted since it was copied, by record key."""
         self.changed_bytes = 0
         """The total cost of the records in `changed`."""
+        self._copied_max = b""
+        """The highest key that was copied as a changed record. It may be ahead of the cursor, so deletions up to it count."""
 
     @property
     def has_passed_all(self) -> bool:
@@ -39,7 +41,12 @@ class SplitCopyTracker:
 
     def on_changed(self, record_key: bytes, size: int, is_new: bool) -> None:
         """Notes that a record was deleted, or now has `size` bytes. `is_new` says that it did not exist before."""
-        if is_new or record_key < self.cursor or record_key in self.changed:
+        if (
+            is_new
+            or record_key < self.cursor
+            or record_key in self.changed
+            or (not size and record_key <= self._copied_max)
+        ):
             cost = RECORD_COST_BYTES + size
             self.changed_bytes += cost - self.changed.get(record_key, 0)
             self.changed[record_key] = cost
@@ -57,3 +64,4 @@ class SplitCopyTracker:
     def on_copied(self, record_key: bytes) -> None:
         """Notes that a changed record was copied again."""
         self.changed_bytes -= self.changed.pop(record_key)
+        self._copied_max = max(self._copied_max, record_key)
