@@ -19,7 +19,7 @@ from tests.framework.network.certificates import Authority
 from tests.framework.processes.closed_cluster import ClosedCluster
 from tests.framework.processes.cluster import Cluster, Node, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("go")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", params=["-race=false", pytest.param("-race", marks=pytest.mark.long)])

@@ -15,7 +15,7 @@ from tests.framework.processes.closed_cluster import ClosedCluster, password_of
 from tests.framework.processes.cluster import Cluster, running
 from tests.framework.processes.nodejs import NODE, NPM, PACKAGE, ROOT, needs_node, nodejs_project
 
-pytestmark = [needs_node, pytest.mark.xdist_group("nodejs")]
+pytestmark = needs_node
 
 PROGRAMS = Path(__file__).with_name("nodejs")
 RUN_SECONDS = 120
