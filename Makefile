@@ -153,6 +153,7 @@ check-long: ## Run the checks that CI leaves out, and list those that failed (ho
 
 test-native: NATIVE := 1
 test-native: native-tree $(NODE_MODULES)/.installed ## Run the quick and slow tests, and a short fault run, on the compiled build.
+	@rm -rf $(NATIVE_TREE)/$(NODE_MODULES)  # `make languages` installs its own there
 	@[ ! -d $(NODE_MODULES) ] || ln -sfnT $(CURDIR)/$(NODE_MODULES) $(NATIVE_TREE)/$(NODE_MODULES)
 	@scripts/compare_traces.sh $(BIN)/python $(NATIVE_TREE)
 	$(RUN) $(PYTEST) -m "not long and not interpreted" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
