@@ -471,7 +471,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
     )
     ranges = ((Slot(0), Slot(12_000)),)
     together, one_by_one, by_column = [Shard(limits=limits, ranges=ranges) for _ in range(3)]
-    one_by_one.machine._applier._admit_run = lambda run, slots, index, position: None  # type: ignore[method-assign]
+    one_by_one.machine._applier._accepts_all = lambda run, slots: False  # type: ignore[method-assign]
     shards = together, one_by_one, by_column
     sessions = [shard.open() for shard in shards for _ in range(2)][:2]
     for _ in range(data.draw(st.integers(1, 8))):
