@@ -39,12 +39,13 @@ PURE_MODULES = {
 """What the state machine may import: pure modules of the standard library, and one hash function."""
 ADVISORY = {
     "checksums.py": {"call of hash()"},
+    "index.py": {"call of hash()"},
     "key_queues.py": {"call of hash()"},
     "eviction_policy.py": {"import of math.log2"},
     "nodes.py": {"import of msgspec.msgpack"},
     "packed_keys.py": {"import of ctypes"},
 }
-"""Allowed because these uses decide no state: they detect damage, advise a leader, or spare the garbage collector."""
+"""Allowed because these uses decide no state: they detect damage, advise a leader, or save time and memory."""
 PROJECT = (
     "raftcache.statemachine",
     "raftcache.ids",

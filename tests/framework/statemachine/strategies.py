@@ -132,7 +132,7 @@ U32, U16 = st.integers(0, 2**32 - 1), st.integers(0, 65535)
 COPIED = st.lists(st.tuples(KEYS, VALUES), max_size=3).map(
     lambda pairs: [[pair[at] for pair in pairs] for at in (0, 1)]
 )
-CHECKSUMS = st.none() | st.builds(split_copy_checksum, U64, st.integers(0, 2**128 - 1))
+CHECKSUMS = st.none() | st.builds(split_copy_checksum, U64, st.integers(0, 2**128 - 1), U64)
 STATS = st.builds(NamespaceStats, U64, U64, st.booleans(), U64, U64, U64)
 TOTALS = st.builds(NamespaceTotals, U64, U64, STATS).map(lambda totals: [totals])
 SYSTEM |= (
