@@ -106,7 +106,7 @@ class ErrorStatus:
     details: bytes = b""
     """A serialised google.rpc.Status with the error's details, or empty if there are none."""
     trailers: Fields = ()
-    """Further trailers to send, which have text values."""
+    """Text trailers to send after the status, such as `raftcache-reason`."""
 
 
 class WireError(Exception):

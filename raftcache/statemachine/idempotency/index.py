@@ -25,7 +25,7 @@ _HASH_MASK: Final = (PARTITIONS << 32) - 1
 
 
 class IndexedSegment:
-    """What the index knows of one segment."""
+    """A segment's expiry, number of writes, hash and size by user, kept in memory."""
 
     def __init__(self, key: bytes, number: int) -> None:
         self.key = key

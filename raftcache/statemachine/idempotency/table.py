@@ -103,9 +103,9 @@ class IdempotencyTable:
         if previous == NO_PREVIOUS:
             return None
         body = self._find(token[:USER_BYTES] + previous, now_ms)
-        return (
-            _OUT_OF_ORDER if body is None else None if body.startswith(token[KEY_ID_BYTES:PREVIOUS_AT]) else _KEY_REUSED
-        )
+        if body is None:
+            return _OUT_OF_ORDER
+        return None if body.startswith(token[KEY_ID_BYTES:PREVIOUS_AT]) else _KEY_REUSED
 
     def stored_result(self, token: IdempotencyToken, now_ms: int) -> Result | None:
         """Returns the reply to a write whose key is known, or None if it is new. Raises: `Corruption`."""
