@@ -212,8 +212,6 @@ def test_a_target_notices(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A broken product fails on some input of the corpus, by an assertion, an exception of its own, or one of the oracle's."""
     target, where, name, broken = CANARIES[what]
     monkeypatch.setattr(where, name, broken)
-    if where is huffman:
-        monkeypatch.setattr(huffman, "_steps", [None] * len(huffman._steps))
     with pytest.raises((AssertionError, LookupError, ValueError, HpackError, HPACKError, H2Error)):
         for data in (*TARGETS[target].seeds, *corpus.load(target)):
             TARGETS[target].run(data)

@@ -3,11 +3,7 @@
 Rules of this file:
 - The code is canonical: codes of one length are consecutive, in the order of their symbols. So the codes are computed
   from their lengths.
-- Decoding walks the code's tree byte by byte. The effect of a byte at a node is computed on first use and cached, so a
-  string costs one lookup per byte.
-
-Caveat: the cache is bounded by 256 nodes times 256 bytes, about 15 MB for the whole process if somebody sends all
-combinations. Ordinary traffic uses a few hundred.
+- Decoding walks the code's tree four bits at a time. The table of all steps has 12 KB, and so stays in the CPU's cache.
 """
 
 from typing import Final
@@ -28,6 +24,9 @@ _LENGTHS: Final = bytes.fromhex(
 """The length in bits of each symbol's Huffman code. The last symbol is EOS (end of string)."""
 _EOS: Final = 256
 _PADDING_BITS_MAX: Final = 7
+_NOTHING: Final = 0
+_SYMBOL: Final = 1
+_END: Final = 2
 
 
 def _codes() -> list[str]:
@@ -84,45 +83,35 @@ def _padding_nodes() -> frozenset[int]:
 
 _PADDING_NODES: Final = _padding_nodes()
 
-_steps: Final[list[tuple[int, bytes] | None]] = [None] * (len(_TREE) << 8)
-"""The cache of decoding steps. At the index `node << 8 | byte` it has the next node (shifted left by 8) and the symbols
-that the byte completes, or None until they are needed.
-"""
 
-
-def _step(key: int) -> tuple[int, bytes]:
-    """Walks the Huffman tree by one byte; `key` is `node << 8 | byte`. Returns (next node << 8, decoded symbols), and
-    caches that in `_steps`. Raises: `HpackError` for the end-of-string symbol.
+def _step(node: int, nibble: int) -> tuple[int, int, int]:
+    """Walks the tree by four bits. Returns the next node, what those bits complete, and the symbol if they complete one.
+    No code is shorter than five bits.
     """
-    node, byte = key >> 8, key & 0xFF
-    symbols = bytearray()
-    for shift in range(7, -1, -1):
-        branch = _TREE[node][byte >> shift & 1]
-        if branch >= 0:
-            node = branch
-        elif branch == ~_EOS:
-            raise HpackError("a Huffman string contains EOS")
-        else:
-            symbols.append(~branch)
-            node = 0
-    step = (node << 8, bytes(symbols))
-    _steps[key] = step
-    return step
+    outcome, symbol = _NOTHING, 0
+    for shift in (3, 2, 1, 0):
+        node = _TREE[node][nibble >> shift & 1]
+        if node < 0:
+            node, outcome, symbol = 0, _END if node == ~_EOS else _SYMBOL, ~node & 0xFF
+    return node, outcome, symbol
+
+
+_STEPS: Final = b"".join([bytes(_step(node, nibble)) for node in range(len(_TREE)) for nibble in range(16)])
 
 
 def decode(data: bytes) -> bytes:
     """Returns the string that the Huffman-coded `data` stands for. Raises: `HpackError` if it is malformed."""
-    node = 0
-    parts = []
-    # By index, because compiled code then needs no iterator.
-    for at in range(len(data)):
-        key = node | data[at]
-        step = _steps[key]
-        node, symbols = _step(key) if step is None else step
-        parts.append(symbols)
-    if node >> 8 not in _PADDING_NODES:
+    node, symbols = 0, []
+    for at in range(2 * len(data)):
+        step = 3 * (node << 4 | (data[at >> 1] & 0xF if at & 1 else data[at >> 1] >> 4))
+        node, outcome = _STEPS[step], _STEPS[step + 1]
+        if outcome == _SYMBOL:
+            symbols.append(_STEPS[step + 2])
+        elif outcome == _END:
+            raise HpackError("a Huffman string contains EOS")
+    if node not in _PADDING_NODES:
         raise HpackError("a Huffman string is padded with something else than the first bits of EOS")
-    return b"".join(parts)
+    return bytes(symbols)
 
 
 def encode(data: bytes) -> bytes:
