@@ -30,11 +30,12 @@ waits until that page has been read. A file system that was formatted with large
 """
 
 ZERO_FILL_CHUNK_BYTES = 1 << 20
-"""Zeros are written and synced in pieces of this size, so that filling a segment never queues more than about 10 ms
+"""Zeros are synced in pieces of this size, so that filling a segment never queues more than about 10 ms
 of writes (at 100 MB/s) ahead of the log's own fdatasync.
 """
 
-_ZEROS = bytes(ZERO_FILL_CHUNK_BYTES)
+_ZEROS = bytes(64 << 10)
+"""One write of zeros. Linux caches it as one folio, and each later sync of a part of it visits all its blocks."""
 
 
 class DiskFile(Protocol):
@@ -268,8 +269,8 @@ def zero_fill(file: DiskFile, size: int) -> None:
     """
     file.allocate(size)
     for offset in range(0, size, ZERO_FILL_CHUNK_BYTES):
-        chunk = min(ZERO_FILL_CHUNK_BYTES, size - offset)
-        file.pwrite(_ZEROS if chunk == ZERO_FILL_CHUNK_BYTES else bytes(chunk), offset)
+        for at in range(offset, min(offset + ZERO_FILL_CHUNK_BYTES, size), len(_ZEROS)):
+            file.pwrite(_ZEROS[: size - at], at)
         file.fdatasync()
 
 
