@@ -98,7 +98,7 @@ _OPERATION: Final[DataclassFormat[Operation]] = DataclassFormat("an operation", 
 @dataclass(slots=True)
 class PutRun:
     """Adjacent unconditional puts in a log entry that have consecutive sequence numbers of one client session, or
-    that each have an idempotency key.
+    that each have an idempotency key. Puts with neither are logged as one `PutMany`.
 
     They are separate commands, but applying them together takes half the CPU time.
     """
@@ -108,7 +108,7 @@ class PutRun:
     slots: list[Slot]
     """The slot of each key as the log entry states it. The list is empty if the entry states no slots."""
     stamp: SessionStamp | None
-    """The session stamp of the first put, or None if they have `tokens`. Each later put has the next sequence number."""
+    """The session stamp of the first put, or None. Each later put has the next sequence number."""
     by_column: bool = False
     """Whether the log stores these puts as one `PutMany` command, with a column of keys and a column of values, instead
     of as separate commands.
@@ -161,7 +161,8 @@ def encode_batch(
                 if command.by_column:
                     puts = PutMany(command.keys, command.values, command.ttl_ms, command.namespace)
                     whole = Command(puts, SHARD_WIDE, command.stamp, command.tokens[0] if command.tokens else None)
-                    _encode_packed(parts, whole, _PACKED | _RUN, pack_run_tokens(command.tokens))
+                    flags = _PACKED | _RUN if command.tokens or command.stamp is not None else _PACKED
+                    _encode_packed(parts, whole, flags, pack_run_tokens(command.tokens))
                 else:
                     count += len(command.keys) - 1
                     _encode_run(parts, command)
@@ -213,7 +214,7 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, later_token
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
     """Appends each put of `run` to `parts` as a separate command."""
-    assert run.stamp is not None, "puts with tokens are stored by column"
+    assert run.stamp is not None, "puts without a stamp are stored by column"
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
     user = run.stamp.user
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):

@@ -248,13 +248,11 @@ class PendingWrites:
 
     def _next_batch(self, machine: StateMachine, now_ns: int) -> tuple[list[Request], list[Command | PutRun], int]:
         """Takes the writes for one log entry from the queue. Returns their requests, the commands to encode, and the
-        `Request.namespaces_epoch` that they share. Neighbouring plain puts are merged into one `PutMany`.
+        `Request.namespaces_epoch` that they share. Neighbouring plain puts are merged, which makes them cheaper to apply.
         """
         settings, key_gate = self._settings, self._key_gate
         batch: list[Request] = []
         commands: list[Command | PutRun] = []
-        lone: Put | None = None
-        puts: PutMany | None = None
         size = returned = opened = 0
         epoch = ANY_EPOCH
         while (
@@ -275,31 +273,18 @@ class PendingWrites:
             request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
-            is_deduplicated = request.stamp is not None or request.idempotency is not None
-            if type(operation) is not Put or is_deduplicated or not operation.is_plain():
-                lone = puts = None
-                if request.latch is not None:
-                    self._latches.on_proposed(request.slot, request.latch)
-                    self.add_gate(self._latches)
-                if type(operation) is OpenSession:
-                    opened += 1
-                    _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
-                if request.stamp is not None and type(operation) is PutMany:
-                    commands.append(put_run_of(operation, request.stamp))
-                elif request.idempotency is None:
-                    commands.append(Command(operation, request.slot, request.stamp))
-                else:
-                    self._add_idempotent(commands, request, request.idempotency)
-            elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
-                puts.keys.append(operation.key)
-                puts.values.append(operation.value)
-            elif lone is not None and lone.ttl_ms == operation.ttl_ms and lone.namespace == operation.namespace:
-                # Neighbouring puts become one command, which is cheaper for every replica to apply.
-                puts = PutMany([lone.key, operation.key], [lone.value, operation.value], lone.ttl_ms, lone.namespace)
-                commands[-1] = Command(puts, SHARD_WIDE)
-            else:
-                lone, puts = operation, None
-                commands.append(Command(operation, request.slot))
+            if request.latch is not None:
+                self._latches.on_proposed(request.slot, request.latch)
+                self.add_gate(self._latches)
+            if type(operation) is OpenSession:
+                opened += 1
+                _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
+            if (token := request.idempotency) is not None:
+                token = with_table_limit(token, self.idempotency_bytes_max, returns_values=request.returns_values())
+            if request.stamp is not None and type(operation) is PutMany:
+                commands.append(put_run_of(operation, request.stamp))
+            elif request.stamp is not None or not _join_run(commands, operation, token):
+                commands.append(Command(operation, request.slot, request.stamp, token))
             batch.append(request)
             epoch = min(epoch, request.namespaces_epoch)
             size += request.cost_bytes
@@ -307,11 +292,6 @@ class PendingWrites:
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands, epoch
-
-    def _add_idempotent(self, commands: list[Command | PutRun], request: Request, token: IdempotencyToken) -> None:
-        token = with_table_limit(token, self.idempotency_bytes_max, returns_values=request.returns_values())
-        if not _join_run(commands, request.operation, token):
-            commands.append(Command(request.operation, request.slot, None, token))
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
         """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.
@@ -436,26 +416,25 @@ class PendingWrites:
         self._proposed.clear()
 
 
-def _join_run(commands: list[Command | PutRun], put: Operation, token: IdempotencyToken) -> bool:
-    """Merges a plain put with `token` into the last of `commands` if that is alike, and returns whether it did."""
-    if not commands or type(put) is not Put or not put.is_plain():
+def _join_run(commands: list[Command | PutRun], put: Operation, token: IdempotencyToken | None) -> bool:
+    """Merges a plain put that has no stamp into the last of `commands` if that is alike, and returns whether it did."""
+    if not commands or type(put) is not Put or not put.is_plain() or (last := commands[-1]).stamp is not None:
         return False
-    last = commands[-1]
     if isinstance(last, PutRun):
         run = last
-    elif type(first := last.operation) is Put and first.is_plain() and last.idempotency is not None:
-        run = PutRun([first.key], [first.value], [], None, True, first.ttl_ms, first.namespace, [last.idempotency])
+    elif type(first := last.operation) is Put and first.is_plain():
+        tokens = [] if last.idempotency is None else [last.idempotency]
+        run = PutRun([first.key], [first.value], [], None, True, first.ttl_ms, first.namespace, tokens)
     else:
         return False
-    if (
-        not (run.tokens and can_share_run(run.tokens[0], token))
-        or run.ttl_ms != put.ttl_ms
-        or run.namespace != put.namespace
-    ):
+    if run.ttl_ms != put.ttl_ms or run.namespace != put.namespace or bool(run.tokens) != (token is not None):
         return False
+    if token is not None:
+        if not can_share_run(run.tokens[0], token):
+            return False
+        run.tokens.append(token)
     run.keys.append(put.key)
     run.values.append(put.value)
-    run.tokens.append(token)
     commands[-1] = run
     return True
 
