@@ -19,10 +19,10 @@ OUTSTANDING = 64
 SAMPLE_SECONDS = 1.0
 
 
-def put_load(system: Raftcache, *, keyed: bool) -> Callable[[float], Measurement]:
+def put_load(system: Raftcache, keys: int, *, keyed: bool) -> Callable[[float], Measurement]:
     """Fills the cluster, and returns a function that sends puts to the leaders for some seconds."""
-    fill(system, keys_of(KEYS))
-    addresses, puts = random_requests(system, "put", keys_of(KEYS))
+    fill(system, keys_of(keys))
+    addresses, puts = random_requests(system, "put", keys_of(keys))
 
     def run(seconds: float) -> Measurement:
         plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
@@ -44,13 +44,19 @@ def main() -> None:
     parser.add_argument(
         "--shards", type=int, default=DEFAULT_SHARDS, help="shards of each cluster (default: as `init`)"
     )
+    parser.add_argument(
+        "--keys", type=int, default=KEYS, help="keys written (default %(default)d: they fit the memtable)"
+    )
     options = parser.parse_args()
     with (
         scratch_directory(TOP / "build") as scratch,
         raftcache_cluster(scratch / "plain", shards=options.shards) as plain_system,
         raftcache_cluster(scratch / "keyed", shards=options.shards) as keyed_system,
     ):
-        plain, keyed = put_load(plain_system, keyed=False), put_load(keyed_system, keyed=True)
+        plain, keyed = (
+            put_load(plain_system, options.keys, keyed=False),
+            put_load(keyed_system, options.keys, keyed=True),
+        )
         end = time.monotonic() + options.seconds
         while (left := end - time.monotonic()) > 0:
             measured, metrics = keyed(min(left, 30)), keyed_system.metrics()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from raftcache.ids import Index, Term
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.model.layout import TABLE_HASHES
+from raftcache.statemachine.model.layout import TABLE_HASHES, TABLE_IDEMPOTENCY
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import (
     STATE_KEY,
@@ -87,17 +87,24 @@ class WriteBack:
         """Whether `store_some` has work to do, after `begin_storing` or `begin_flush`."""
         return self._is_first_step or bool(self._records.frozen) or self._flushing is not None
 
-    def begin_storing(self) -> None:
+    def begin_storing(self, *, only_segments: bool = False) -> None:
         """Freezes the memtable, so that later calls of `store_some` write it to the store.
 
         This frees memory, but unlike `begin_flush` it does not produce a consistent stored state. `storing` must be
-        false.
+        false. `only_segments` leaves all but the segments of idempotency keys in memory.
         """
-        self._freeze()
+        assert not self.storing, "earlier records are not stored yet"
+        if only_segments:
+            self._records.freeze_from(TABLE_IDEMPOTENCY)
+        else:
+            self._keys.fingerprints.forget_removals()
+            self._records.freeze()
+        self.flushed, self._keys.idempotency.new_segments = None, 0
+        self._is_first_step, self._unrequested_records = True, len(self._records.frozen)
 
     def begin_flush(self, position: FlushedPosition, state: AppliedState) -> None:
         """Starts a flush at `position` by freezing the memtable, the hashes and the sessions. `state` is written last."""
-        self._freeze()
+        self.begin_storing()
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush()
         self._flushing = position, state
@@ -109,7 +116,7 @@ class WriteBack:
         records = self._records
         if not records.is_cold():
             return records_max
-        if self._is_first_step and not records.request_range(TABLE_HASHES, None, TRAILING_RECORDS, 0):
+        if self._is_first_step and not records.request_range(TABLE_HASHES, TABLE_IDEMPOTENCY, TRAILING_RECORDS, 0):
             return 0
         if len(records.frozen) <= self._unrequested_records:
             self._missing = records.next_frozen(REQUESTED_RECORDS)
@@ -142,10 +149,3 @@ class WriteBack:
         """Stores all that is frozen, in one blocking call."""
         while self.storing:
             self.store_some()
-
-    def _freeze(self) -> None:
-        assert not self.storing, "earlier records are not stored yet"
-        self._keys.fingerprints.forget_removals()
-        self.flushed = None
-        self._records.freeze()
-        self._is_first_step, self._unrequested_records = True, len(self._records.frozen)

@@ -6,6 +6,8 @@ import pytest
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Overloaded, StorageFull
+from raftcache.shard.state.flusher import NEW_SEGMENTS_MAX
+from raftcache.statemachine.idempotency.records import SEGMENT_BYTES
 from raftcache.statemachine.operations import Delete, Increment, OpenSession, Put, PutMany, SessionStamp, SetNamespaces
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, PendingRequest
@@ -31,6 +33,16 @@ def test_one_key_at_all_nodes_at_once(nodes: InProcessCluster) -> None:
     attempts = [nodes.put(node, b"k", idempotency=token(1), run=False) for node in [*nodes, *nodes]]
     nodes.run()
     assert [1] * 6 == [each.result.revision for each in attempts]
+
+
+def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) -> None:
+    """They are still found in the store."""
+    put = Put(b"hot", bytes(SEGMENT_BYTES), return_previous=True)
+    first = [nodes.ask(nodes[1], put, idempotency=token(key)).result for key in range(NEW_SEGMENTS_MAX + 3)]
+    nodes.tick(2)
+    for node in nodes:
+        assert b"DWW" == bytes(sorted(key[0] for key in machine_of(node).table.records.active))
+    assert first[1] == nodes.ask(nodes[1], put, idempotency=token(1)).result
 
 
 def test_only_puts_that_are_alike_are_merged(nodes: InProcessCluster) -> None:

@@ -14,6 +14,7 @@ Rules of this file:
 """
 
 from collections.abc import Callable
+from functools import partial
 
 from raftcache.ids import ReplicaId
 from raftcache.shard.env import Env
@@ -64,6 +65,8 @@ REMOVED_TOGETHER_MAX = 256
 """A memtable is flushed early for its tombstones only if one block of adjacent keys has at least this many. With fewer,
 the tombstones are so scattered that a scan skips at most 16 for each key that it finds.
 """
+NEW_SEGMENTS_MAX = 32
+"""This many segments of idempotency keys are written by themselves. They would push often written keys out of memory."""
 
 
 def _has_emptied_range(machine: StateMachine) -> bool:
@@ -148,6 +151,8 @@ class Flusher:
             self._store(self._with_largest_memtable())
         if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
             self._store(replica)
+        elif machine.table.idempotency.new_segments >= NEW_SEGMENTS_MAX and not self._storing:
+            self._begin(replica, partial(machine.write_back.begin_storing, only_segments=True))
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
         """Starts writing the replica's whole state to LMDB. Entries that it applies in the meantime may be included. A

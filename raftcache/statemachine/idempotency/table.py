@@ -63,6 +63,8 @@ class IdempotencyTable:
     ) -> None:
         """`on_written` gets the record key of each changed segment, its size, and whether it is new."""
         self.index = index
+        self.new_segments = 0
+        """The number of segments that were added since the memtable was last frozen."""
         self._records = records
         self._on_written = on_written
         self._read_bytes = 0
@@ -80,6 +82,8 @@ class IdempotencyTable:
     def admit_run(self, tokens: list[IdempotencyToken], now_ms: int) -> bool:
         """Returns whether `admit` would accept each of these plain puts in turn. Their tokens must pass `can_share_run`."""
         key_ids, user = [token[:KEY_ID_BYTES] for token in tokens], -1
+        if tokens[0][PREVIOUS_AT:LIMITS_AT] != NO_PREVIOUS or len(set(key_ids)) < len(key_ids):
+            return False
         for position, key_id in enumerate(key_ids):
             if self._find(key_id, now_ms) is not None:
                 return False
@@ -87,7 +91,7 @@ class IdempotencyTable:
                 user = u32_at(key_id, 0)
                 if self._refusal(tokens[position], now_ms, len(tokens) * PUT_BYTES) is not None:
                     return False
-        return tokens[0][PREVIOUS_AT:LIMITS_AT] == NO_PREVIOUS and len(set(key_ids)) == len(key_ids)
+        return True
 
     def _refusal(self, token: IdempotencyToken, now_ms: int, added_bytes: int) -> Failure | None:
         """Returns why a new key is refused after its user has stored `added_bytes` more, or None."""
@@ -116,8 +120,8 @@ class IdempotencyTable:
             return _KEY_REUSED
         return decode_cached_result(body[REQUEST_HASH_BYTES:]) if len(body) > REQUEST_HASH_BYTES else _RESULT_DROPPED
 
-    def store_results(self, tokens: list[IdempotencyToken], results: list[bytes], now_ms: int) -> None:
-        """Stores the encoded results of writes that `admit` or `admit_run` has accepted. Raises: `Corruption`."""
+    def store_results(self, tokens: list[IdempotencyToken], results: list[bytes], now_ms: int) -> int:
+        """Stores the encoded results of admitted writes, and returns when their TTL ends. Raises: `Corruption`."""
         limits: tuple[int, int, int] = LIMITS.unpack_from(tokens[0], LIMITS_AT)
         (ttl_ms, _, result_bytes_max), index, stored = limits, self.index, 0
         encoded = [each if len(each) <= result_bytes_max else b"" for each in results]
@@ -131,6 +135,7 @@ class IdempotencyTable:
             grown = with_results(key, segment, tokens, encoded, stored)
             self.write_segment(key, grown)
             stored += write_count(grown) - write_count(segment)
+        return now_ms + ttl_ms
 
     def lookups(self, tokens: list[IdempotencyToken]) -> list[bytes]:
         """Returns the keys of the records that admitting these writes and storing their results may read."""
@@ -154,6 +159,7 @@ class IdempotencyTable:
         is_new, size = key not in self.index.segments, 0 if record is None else len(record)
         if record is not None:
             self.index.update(key, record)
+            self.new_segments += is_new
         elif not is_new:
             self.index.remove(key)
         self._records.set(key, record)

@@ -93,6 +93,17 @@ class SortedKeyRuns:
             run.clear()
         return key
 
+    def take_from(self, lo: bytes) -> list[bytes]:
+        """Removes and returns the keys from `lo` on, in any order. It must not be called after `take`."""
+        self._end_run()
+        taken: list[bytes] = []
+        for run in self._runs:
+            begin = bisect_left(run, lo)
+            taken += run[begin:]
+            del run[begin:]
+        self._runs = [run for run in self._runs if run]
+        return taken
+
     def _end_run(self) -> None:
         """Sorts the newly added keys into a run, and merges it with earlier runs that are not longer than it."""
         run, self._new = self._new, []
@@ -319,16 +330,27 @@ class Memtable:
 
     # --- Write-back ---------------------------------------------------------------------------------------------------
 
-    @property
-    def bytes(self) -> int:
-        """The approximate memory in bytes of all buffered writes that have not reached the store yet."""
-        return self.active_bytes + self.frozen_bytes
-
     def freeze(self) -> None:
         """Makes the active table the frozen one, and starts an empty one. The previous frozen table must be empty."""
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
+
+    def freeze_from(self, lo: bytes) -> None:
+        """Like `freeze`, but the keys below `lo` stay active. It takes time for each frozen key."""
+        assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
+        self._frozen_order = SortedKeyRuns()
+        for key in self._active_order.take_from(lo):
+            record = self.frozen[key] = self.active.pop(key)
+            self._frozen_order.add(key)
+            self.frozen_bytes += ENTRY_OVERHEAD_BYTES + len(key) + len(record or b"")
+            self.removed -= record is None
+        self.active_bytes -= self.frozen_bytes
+
+    @property
+    def bytes(self) -> int:
+        """The approximate memory in bytes of all buffered writes that have not reached the store yet."""
+        return self.active_bytes + self.frozen_bytes
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
         """Moves the next frozen records to the store, and returns the bytes of memory that this freed. It stops after

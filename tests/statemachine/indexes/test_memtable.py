@@ -14,7 +14,7 @@ KEYS = st.sampled_from([b"a", b"a\0", b"ab", b"b", b"c"])
 """Few, so that each is written, removed and stored again and again."""
 STEPS = st.lists(
     st.tuples(st.just("put"), KEYS, st.binary(max_size=3))
-    | st.tuples(st.just("delete"), KEYS, st.just(b""))
+    | st.tuples(st.sampled_from(["delete", "freeze_from"]), KEYS, st.just(b""))
     | st.tuples(st.sampled_from(["store", "store", "freeze"]), st.just(b""), st.just(b""))
     | st.tuples(st.just("scan"), KEYS, KEYS),
     max_size=60,
@@ -24,6 +24,7 @@ STEPS = st.lists(
 @given(STEPS, st.integers(1, 3))
 @example([("put", b"a", b"1"), ("freeze", b"", b""), ("delete", b"a", b"")], 1)
 @example([("put", b"a", b"1"), ("delete", b"a", b""), ("put", b"a", b"2")], 1)
+@example([*[("put", each, b"1") for each in (b"a", b"b", b"c")], ("delete", b"c", b""), ("freeze_from", b"b", b"")], 1)
 def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], slice_records: int) -> None:
     """After any sequence of writes, scans and write-backs, the memtable and finally the stored records agree with a
     dict.
@@ -39,6 +40,9 @@ def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], sl
             assert (now.pop(key, None) is not None) == table.delete(key)
         elif step == "freeze" and not table.frozen:
             table.freeze()
+        elif step == "freeze_from" and not table.frozen:
+            table.freeze_from(key)
+            assert max(table.active, default=b"") < key <= min(table.frozen, default=key)
         elif step == "store" and table.frozen:
             table.write_back(slice_records, 1 << 20)
         elif step == "scan":
