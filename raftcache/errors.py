@@ -408,6 +408,12 @@ class ShardWasSplit(PreconditionFailed):
     case = "SHARD_WAS_SPLIT"
 
 
+class RetriesPending(PreconditionFailed):
+    """A namespace cannot be replaced yet, because clients may retry writes to it for the metadata's `wait_ms`."""
+
+    case = "RETRIES_PENDING"
+
+
 class RedisRefusal(InvalidRequest):
     """A single Redis server would accept the request. The message is the whole reply, including its error code."""
 

@@ -236,12 +236,12 @@ class NamespaceSync:
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:
     """Returns the state, in this shard, of each suspended namespace in `numbers`. It skips those that the shard lacks."""
-    stats = machine.namespaces.stats
-    return [
-        SuspendedPart(each, stats[each].changes, locked_for_ms(machine.table, each), machine.revision)
-        for each in numbers
-        if each in stats
-    ]
+    table, parts = machine.table, []
+    for each in numbers:
+        if (stats := table.namespaces.stats.get(each)) is not None:
+            retried_for_ms = max(0, stats.retried_until_ms - table.clock_ms)
+            parts.append(SuspendedPart(each, stats.changes, locked_for_ms(table, each), retried_for_ms, table.revision))
+    return parts
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:

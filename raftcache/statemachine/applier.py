@@ -20,10 +20,8 @@ from raftcache.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor
 from raftcache.statemachine.idempotency.records import IdempotencyToken
-from raftcache.statemachine.model.limits import (
-    CEILINGS,
-    all_fit,
-)
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.limits import CEILINGS, all_fit
 from raftcache.statemachine.model.result_codec import encode_cached_result, encode_revisions
 from raftcache.statemachine.model.results import is_plain
 from raftcache.statemachine.model.slots import SLOT_COUNT, slots_in
@@ -35,11 +33,14 @@ from raftcache.statemachine.operations import (
     DeleteKeysResult,
     Failure,
     InternalResult,
+    KeyOperation,
+    LeaseOperation,
     Operation,
     OptimisticCommit,
     PutMany,
     PutManyResult,
     Result,
+    Transaction,
     value_bytes,
 )
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
@@ -210,8 +211,14 @@ class EntryApplier:
             result = self._executor.execute(command, index, position, self.namespaces_epoch)
             has_moved = isinstance(result, Failure) and result.reason == NamespaceChanged.reason
             if is_owner and not has_moved and self._is_final(result):
-                keys.idempotency.store_results([token], [encode_cached_result(result)], keys.clock_ms)
+                self._store_results([token], [encode_cached_result(result)], _namespace_of(command.operation))
         return result
+
+    def _store_results(self, tokens: list[IdempotencyToken], results: list[bytes], namespace: int) -> None:
+        """Stores encoded results for retries, and records in their namespace until when those may come."""
+        expiry_ms = self._keys.idempotency.store_results(tokens, results, self._keys.clock_ms)
+        if namespace != DEFAULT_NAMESPACE and (stats := self._keys.namespaces.stats.get(namespace)) is not None:
+            stats.retried_until_ms = max(stats.retried_until_ms, expiry_ms)
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command unless its session has seen `stamp` before."""
@@ -409,7 +416,7 @@ class EntryApplier:
         if session is not None and stamp is not None:
             self._sessions.cache_run_replies(session, stamp.sequence, revision, count)
         else:
-            table.idempotency.store_results(run.tokens, encode_revisions(revision + 1, count), table.clock_ms)
+            self._store_results(run.tokens, encode_revisions(revision + 1, count), run.namespace)
         table.work_bytes += table.idempotency.take_read_bytes()
         results.append(PutManyResult(table.revision, count))
 
@@ -423,3 +430,10 @@ class EntryApplier:
         if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
             return False
         return self._keys.has_quota_for_all(run.keys, run.values, run.namespace)
+
+
+def _namespace_of(operation: Operation) -> int:
+    """Returns the namespace that a client's write names."""
+    if isinstance(operation, (KeyOperation, Transaction)):
+        return operation.namespace
+    return operation.key_namespace() if isinstance(operation, LeaseOperation) else DEFAULT_NAMESPACE

@@ -21,6 +21,7 @@ from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.cluster import CATALOG, InProcessNode, PendingRequest, administer
+from tests.framework.statemachine.shard import token
 
 NAME, COPY, OLD = "redis-0", "redis-1", "redis-2"
 
@@ -283,6 +284,21 @@ def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> 
         scene.run(RevokeLease(lease))
     else:
         scene.nodes.tick(25)
+    scene.convert(scene.versions())
+    assert b"new" == scene.wire.call("GET price")
+
+
+@pytest.mark.parametrize("key", [b"{foo}", b"{bar}"])
+def test_a_conversion_is_refused_while_a_write_may_be_retried(key: bytes) -> None:
+    """The copy would hold the write's effect, in a shard that lacks its idempotency key."""
+    scene = Scene("sharded", shards=2)
+    put = Put(key, b"v", namespace=scene.leader.engine.metadata.namespaces.named(NAME).number)
+    scene.nodes.ask(scene.leader, put, idempotency=token(1, idempotency_ttl_ms=4_000))
+    scene.nodes.tick(20)
+    with pytest.raises(PreconditionFailed, match="a second time") as refusal:
+        scene.convert(scene.versions())
+    assert 1_000 < int(refusal.value.metadata["wait_ms"]) <= 2_000
+    scene.nodes.tick(20)
     scene.convert(scene.versions())
     assert b"new" == scene.wire.call("GET price")
 

@@ -1580,7 +1580,7 @@ def renamed_namespace_served(patch: Patches) -> None:
 @_bug("a conversion ignores writes during its copy", "they stay in the original", "conversions")
 def converted_despite_writes(patch: Patches) -> None:
     original = patch.set(
-        NamespaceAdmin, "_update_names", lambda self, name, change, if_versions=None: original(self, name, change)
+        NamespaceAdmin, "_update_names", lambda self, name, change, check=None: original(self, name, change)
     )
 
 

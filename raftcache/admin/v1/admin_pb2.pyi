@@ -2944,6 +2944,7 @@ class ReplaceNamespaceRequest(_message.Message):
     OLD_NAME_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     IF_REPLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
+    IGNORE_RETRIES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The namespace to replace. It must not be the default namespace."""
     replacement: _builtins.str
@@ -2951,11 +2952,14 @@ class ReplaceNamespaceRequest(_message.Message):
     old_name: _builtins.str
     """An unused name for the replaced namespace."""
     if_version: _builtins.str
-    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`, and
-    none of its locks is held.
+    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`,
+    none of its locks is held, and the idempotency keys of its writes have expired. If only those remain, the error's
+    metadata `wait_ms` says for how long.
     """
     if_replacement_version: _builtins.str
     """The same for `replacement`. So a delayed call cannot put the unfinished copy of a later attempt in place."""
+    ignore_retries: _builtins.bool
+    """Whether to go on although idempotency keys remain. A retry of their writes may then be applied a second time."""
     def __init__(
         self,
         *,
@@ -2964,10 +2968,11 @@ class ReplaceNamespaceRequest(_message.Message):
         old_name: _builtins.str = ...,
         if_version: _builtins.str = ...,
         if_replacement_version: _builtins.str = ...,
+        ignore_retries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_replacement_version", b"if_replacement_version", "if_version", b"if_version", "name", b"name", "old_name", b"old_name", "replacement", b"replacement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_replacement_version", b"if_replacement_version", "if_version", b"if_version", "ignore_retries", b"ignore_retries", "name", b"name", "old_name", b"old_name", "replacement", b"replacement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -163,17 +163,18 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
 @namespace.command()
 @click.argument("name")
 @click.option("--pinned/--sharded", default=None, help="The kind that the namespace is to get.")
+@click.option("--ignore-retries", is_flag=True, help="Do not wait. A write that is retried later may be applied twice.")
 @target_options
 @output_option
-def convert(name: str, pinned: bool | None, target: Target, output: str) -> None:
+def convert(name: str, pinned: bool | None, ignore_retries: bool, target: Target, output: str) -> None:
     """Make a namespace pinned or sharded.
 
     A pinned namespace keeps all its keys in one shard, so that any of them can change atomically together. A sharded one spreads
     them over all shards.
 
     Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
-    copy its name and settings in one step. The original stays as NAME.old until you drop it. Here --timeout is the time for each
-    request.
+    copy its name and settings in one step. Before that step, it waits until the last write with an idempotency key is five minutes
+    old. The original stays as NAME.old until you drop it. Here --timeout is the time for each request.
 
     \b
     raftcache namespace convert redis-0 --sharded
@@ -181,7 +182,7 @@ def convert(name: str, pinned: bool | None, target: Target, output: str) -> None
     if pinned is None:
         raise click.UsageError("give --pinned or --sharded")
     with translate_errors(writes=True):
-        _print_change(name, convert_namespace(name, target, pinned=pinned), output)
+        _print_change(name, convert_namespace(name, target, pinned=pinned, ignore_retries=ignore_retries), output)
 
 
 @namespace.command("list")

@@ -8,6 +8,7 @@ Rules of this file:
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
 """
 
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar
@@ -23,14 +24,14 @@ from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
 from raftcache.clock import NS_PER_MS, SystemClock
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, RetriesPending
 from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
 _T = TypeVar("_T")
 
 
-def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
+def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries: bool) -> str:
     """Replaces the namespace `name` by a pinned or sharded copy, and returns a sentence that says what was done.
 
     Raises: `CliError`, `RaftCacheError`.
@@ -62,9 +63,9 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
                 old_name=old,
                 if_version=original.version,
                 if_replacement_version=filled.version,
+                ignore_retries=ignore_retries,
             )
-            admin.restart_deadline()
-            done = admin.send(request).description
+            done = _replace_after_retries(admin, request)
         except (CliError, RaftCacheError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
@@ -73,6 +74,17 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
             drop_temporary_namespace(admin, temporary)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
+
+
+def _replace_after_retries(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
+    """Sends `request` until no write to the original can be retried any more, and returns what was done."""
+    while True:
+        admin.restart_deadline()
+        try:
+            return admin.send(request).description
+        except RetriesPending as refusal:
+            note(f"waiting: {refusal.message} (--ignore-retries does not wait)")
+            time.sleep(int(refusal.metadata["wait_ms"]) / 1000)
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:

@@ -19,7 +19,7 @@ from typing import Final
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, RetriesPending, Unavailable
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
@@ -117,16 +117,28 @@ class NamespaceAdmin:
         return await self._wait_until_propagated(listed, new_name, f"namespace {name} is called {new_name} now")
 
     async def replace(
-        self, name: str, *, replacement: str, old_name: str, if_versions: dict[str, str] | None = None
+        self,
+        name: str,
+        *,
+        replacement: str,
+        old_name: str,
+        if_versions: dict[str, str] | None = None,
+        ignore_retries: bool = False,
     ) -> str:
         """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. `if_versions`
         maps names of namespaces to their expected `NamespaceInfo.version`.
 
         Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if a namespace in
-        `if_versions` has another version or a held lock; `Unavailable` if a shard has no leader.
+        `if_versions` has another version or a held lock; `RetriesPending`, unless `ignore_retries`; `Unavailable` if a
+        shard has no leader.
         """
+
+        def check(namespace: Namespace, parts: list[SuspendedPart]) -> None:
+            if if_versions and namespace.name in if_versions:
+                _check_unused(namespace, if_versions[namespace.name], parts, ignore_retries=ignore_retries)
+
         listed = await self._update_names(
-            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), if_versions
+            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), check
         )
         kind = kind_of(listed.named(name).number)
         return await self._wait_until_propagated(
@@ -134,12 +146,15 @@ class NamespaceAdmin:
         )
 
     async def _update_names(
-        self, name: str, change: Callable[[NamespaceList], NamespaceList], if_versions: dict[str, str] | None = None
+        self,
+        name: str,
+        change: Callable[[NamespaceList], NamespaceList],
+        check: Callable[[Namespace, list[SuspendedPart]], None] = lambda *_: None,
     ) -> NamespaceList:
         """Applies a `change` that drops, renames or replaces the namespace `name`, and returns the new list.
 
-        It first suspends the affected namespaces, and waits until their shards know that. `if_versions` is as for
-        `replace`.
+        It first suspends the affected namespaces, and waits until their shards know that. `check` then gets each of
+        them with its state in each shard, and may refuse the change by raising an error.
         """
         suspended = await self._update(lambda old: old.with_suspended(old.losing_names_in(change(old))))
         losing = suspended.losing_names_in(change(suspended))
@@ -156,8 +171,7 @@ class NamespaceAdmin:
         try:
             parts = await self._await_adoption(suspended, losing, by_nodes=False)
             for each in losing:
-                if if_versions and each.name in if_versions:
-                    _check_unused(each, if_versions[each.name], parts)
+                check(each, [part for part in parts if part.namespace == each.number])
             return await self._update(partial(change_if_suspended, max([part.revision for part in parts], default=0)))
         except RaftCacheError:
             with suppress(RaftCacheError):
@@ -273,17 +287,22 @@ async def _decode_reports(usage: list[NamespaceUsageReport]) -> list[ReplicaUsag
     return reports
 
 
-def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:
+def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart], *, ignore_retries: bool) -> None:
     """Raises `PreconditionFailed` if clients were still using a suspended namespace: its keys have changed since
-    `version`, or a lock in it is held. `parts` holds its state in each shard.
+    `version`, a lock in it is held, or a write may be retried. The copy has neither its locks nor its idempotency keys.
     """
-    own = [part for part in parts if part.namespace == namespace.number]
-    if version != _version(namespace, sum([part.changes for part in own])):
+    if version != _version(namespace, sum([part.changes for part in parts])):
         advice = "stop the clients that write to it, and try again"
         raise PreconditionFailed(f"keys of {namespace.name} were changed while they were copied: {advice}")
-    if locked_ms := max([part.locked_for_ms for part in own], default=0):
+    if locked_ms := max([part.locked_for_ms for part in parts], default=0):
         advice = f"stop the clients that use them, and try again after {locked_ms // 1000 + 1} s"
         raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
+    if not ignore_retries and (wait_ms := max([part.retried_for_ms for part in parts], default=0)):
+        raise RetriesPending(
+            f"for {wait_ms // 1000 + 1} s more, a client may retry a write to {namespace.name}, which the copy would "
+            "apply a second time",
+            metadata={"wait_ms": str(wait_ms)},
+        )
 
 
 def _no_quota_note(namespace: Namespace) -> str:

@@ -247,13 +247,15 @@ SPACE_LIMITS: Final = Rpc(151, None, SpaceReport | None, timeout_ms=1000)
 
 
 class SuspendedPart(Struct):
-    """One shard's report on its part of a suspended namespace: its count of changes, and the state of its locks."""
+    """One shard's report on its part of a suspended namespace."""
 
     namespace: int
     changes: int
     """The number of changes to the namespace's keys in this shard, not counting expiries."""
     locked_for_ms: int
     """How long the namespace's locks may still be held, or 0 if none is held."""
+    retried_for_ms: int
+    """How long its writes with idempotency keys may still be retried, or 0."""
     revision: int
     """The shard's revision. It is an upper bound of the namespace's fencing tokens in this shard."""
 

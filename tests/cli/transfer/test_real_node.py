@@ -6,11 +6,13 @@ import json
 import math
 import re
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
+import grpc
 import pytest
 from click.testing import CliRunner
 
@@ -25,7 +27,9 @@ from raftcache.cli.transfer.collection_writer import CollectionWriter, temporary
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest, NamespaceNotFound, PreconditionFailed
+from raftcache.gateway.grpc.kv.service import SERVICE
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.v1 import kv_pb2
 from tests.framework.processes.cluster import running
 
 NAMES = (f"space{number}" for number in count())
@@ -62,7 +66,7 @@ class Space:
 
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    settings = {"redis.deadline_ms": 60_000}
+    settings = {"redis.deadline_ms": 60_000, "limits.idempotency_ttl_ms": 8_000}
     with running(tmp_path_factory.mktemp("transfer"), nodes=1, shards=2, settings=settings) as cluster:
         yield cluster.endpoints
 
@@ -264,6 +268,18 @@ def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.
     assert "were changed" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     described = space.described()
     assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--ignore-retries"]])
+def test_a_conversion_waits_until_no_write_can_be_retried(space: Space, options: list[str]) -> None:
+    """The operator may skip that."""
+    began, put = time.monotonic(), kv_pb2.PutRequest(key=b"k", namespace=space.name).SerializeToString()
+    with grpc.insecure_channel(space.endpoints) as channel:
+        channel.unary_unary(f"/{SERVICE}/Put")(put, timeout=60, metadata=[("idempotency-key", space.name)])
+    said = output_of(space.endpoints, "namespace", "convert", space.name, "--pinned", *options)
+    assert "is pinned now" in said
+    assert "waiting" not in said if options else time.monotonic() - began > 7.9
 
 
 @pytest.mark.slow

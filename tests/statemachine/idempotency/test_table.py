@@ -12,7 +12,17 @@ from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import PUT_BYTES
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.operations import Command, Delete, ImportRecords, Increment, Operation, Put, Scan
+from raftcache.statemachine.operations import (
+    Command,
+    Delete,
+    ImportRecords,
+    Increment,
+    Lock,
+    Operation,
+    Put,
+    Scan,
+    Transaction,
+)
 from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.split import SplitCopyBatch
@@ -232,6 +242,32 @@ def test_both_children_of_a_split_know_the_keys() -> None:
     assert "WRONG_SHARD" == write(parent, *writes[0]).reason == write(lower, token(3), writes[1][1]).reason
     assert first == [write(lower, *writes[0], at_ms=TTL_MS), write(upper, *writes[1], at_ms=TTL_MS)]
     assert 2 == write(lower, token(3), writes[0][1]).value
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        None,
+        Increment(b"n", namespace=16),
+        Transaction((), (Put(b"k", b"", namespace=16),), (), 16),
+        Lock(b"l", 5000, namespace=16),
+    ],
+)
+def test_a_namespace_knows_until_when_its_writes_may_be_retried(operation: Operation | None) -> None:
+    """That outlasts a key with a shorter TTL, a split and a restart. None stands for a run of puts."""
+    parent = Shard()
+    parent.allocate(QuotaShare(Namespace(16, "ours")), QuotaShare(Namespace(17, "other")))
+    if operation is None:
+        run = PutRun([b"a", b"b"], [b"", b""], [], None, True, 0, 16, [token(1), token(2)])
+        parent.apply(encode_batch([run], proposed_ms=1000))
+    else:
+        write(parent, token(1), operation, at_ms=1000)
+    write(parent, token(3, idempotency_ttl_ms=100), Put(b"z", b"", namespace=16))
+    children = [Shard(shard=shard, ranges=(), phase=ShardPhase.FILLING) for shard in (8, 9)]
+    split_machine(parent.machine, (children[0].machine, children[1].machine), 8192)
+    for child in children:
+        child.reload()
+        assert [1000 + TTL_MS, 0] == [child.machine.namespaces.stats[each].retried_until_ms for each in (16, 17)]
 
 
 def test_a_filling_child_has_exactly_the_segments_that_it_was_sent() -> None:

@@ -76,6 +76,7 @@ class NamespaceService:
             replacement=request.replacement,
             old_name=request.old_name,
             if_versions={name: version for name, version in versions.items() if version},
+            ignore_retries=request.ignore_retries,
         )
         return admin_pb2.ReplaceNamespaceResponse(description=description)
 
