@@ -56,6 +56,12 @@ def test_huffman_strings_are_the_oracles(data: bytes) -> None:
     assert data == decode_huffman(encoded)
 
 
+def test_a_huffman_string_with_eos_is_refused() -> None:
+    """RFC 7541 §5.2: EOS, which is 30 one-bits, is an error even before valid padding."""
+    with pytest.raises(HpackError, match="contains EOS"):
+        huffman.decode(b"\xff" * 4)
+
+
 @given(st.binary(max_size=40))
 def test_huffman_accepts_what_the_oracle_accepts(data: bytes) -> None:
     """Any bytes are Huffman-decoded to the same string as by the `hpack` package, or refused by both."""
