@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
 from raftcache.storage.fs.disk import (
+    ZERO_FILL_CHUNK_BYTES,
     Disk,
     OsDisk,
     make_directory,
@@ -122,6 +123,15 @@ def test_zero_filling_reserves_and_writes(place: tuple[Disk, str]) -> None:
     file = disk.open(f"{directory}/f", create=True)
     zero_fill(file, 3 * PAGE_BYTES + 1)
     assert file.pread(1 << 20, 0) == bytes(3 * PAGE_BYTES + 1)
+
+
+def test_zero_filling_writes_every_byte_and_no_more(place: tuple[Disk, str]) -> None:
+    """The file has other bytes before, because a block that is only allocated reads as zeros too."""
+    disk, directory = place
+    file, size = disk.open(f"{directory}/f", create=True), ZERO_FILL_CHUNK_BYTES * 3 // 2 + 1
+    file.pwrite(b"x" * size, 0)
+    zero_fill(file, size)
+    assert (size, size) == (file.size(), file.pread(size, 0).count(0))
 
 
 # --- Crashes ------------------------------------------------------------------------------------------------------
