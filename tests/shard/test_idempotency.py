@@ -1,11 +1,13 @@
 """Writes with an idempotency key apply once in a cluster, whatever happens between their attempts."""
 
+from itertools import permutations
 from typing import Any
 
 import pytest
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Overloaded, StorageFull
+from raftcache.shard.state import flusher
 from raftcache.shard.state.flusher import NEW_SEGMENTS_MAX
 from raftcache.statemachine.idempotency.records import SEGMENT_BYTES
 from raftcache.statemachine.operations import Delete, Increment, OpenSession, Put, PutMany, SessionStamp, SetNamespaces
@@ -43,6 +45,16 @@ def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) ->
     for node in nodes:
         assert b"DWW" == bytes(sorted(key[0] for key in machine_of(node).table.records.active))
     assert first[1] == nodes.ask(nodes[1], put, idempotency=token(1)).result
+
+
+def test_segments_wait_for_a_running_write_back(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica goes on applying while earlier segments wait for the disk."""
+    write_back = machine_of(nodes[1]).write_back
+    monkeypatch.setattr(flusher, "is_disk_starved", lambda env: True)
+    put = Put(b"hot", bytes(SEGMENT_BYTES), return_previous=True)
+    for key in range(1, 2 * NEW_SEGMENTS_MAX + 4):
+        assert key == nodes.ask(nodes[1], put, idempotency=token(key)).result.revision
+    assert write_back.storing
 
 
 def test_only_puts_that_are_alike_are_merged(nodes: InProcessCluster) -> None:
@@ -89,6 +101,19 @@ def test_a_put_does_not_join_the_run_of_a_session(nodes: InProcessCluster) -> No
     stamp = SessionStamp(nodes.ask(nodes[1], OpenSession(), shard=shard).result.session, 1, 1)
     nodes.ask(nodes[1], PutMany([b"a", b"b"], [b"", b""]), shard=shard, stamp=stamp, run=False)
     assert [3, 3] == [nodes.put(nodes[1], b"c", idempotency=token(1)).result.revision for _ in range(2)]
+
+
+@pytest.mark.parametrize("kinds", list(permutations(["stamp", "token", "neither"], 2)), ids="-".join)
+def test_neighbouring_puts_keep_their_own_stamp_or_token(nodes: InProcessCluster, kinds: tuple[str, str]) -> None:
+    """Only a put with neither is applied again when it is retried."""
+    session = nodes.ask(nodes[1], OpenSession(), shard=machine_of(nodes[1]).shard).result.session
+    options = {"stamp": {"stamp": SessionStamp(session, 1, 1)}, "token": {"idempotency": token(1)}, "neither": {}}
+    for _ in range(2):
+        for kind in kinds:
+            nodes.put(nodes[1], kind.encode(), run=False, **options[kind])
+        nodes.run()
+    for kind in kinds:
+        assert (2 if kind == "neither" else 1) == nodes.get(nodes[1], kind.encode()).result.entry.version
 
 
 def test_a_leader_that_is_cut_off_lets_the_client_retry_elsewhere(nodes: InProcessCluster) -> None:

@@ -12,6 +12,7 @@ from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import PUT_BYTES
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import TABLE_HASHES, TABLE_META
 from raftcache.statemachine.operations import (
     Command,
     Delete,
@@ -230,6 +231,21 @@ def test_replicas_with_different_keys_have_different_hashes() -> None:
     write(one, token(1))
     write(other, token(2))
     assert one.machine.table_hashes() != other.machine.table_hashes()
+
+
+def test_a_write_back_requests_the_metadata_but_no_old_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading segments that it does not write would delay it, and evict other pages."""
+    shard, tables = Shard(), set()
+    write(shard, token(1), Put(b"k", b""))
+    stored = shard.records
+    monkeypatch.setattr(stored, "is_cold", lambda: True)
+    monkeypatch.setattr(
+        stored, "request_range", lambda lo, hi, *_: tables.update(k[:1] for k, _ in stored.scan(lo, hi))
+    )
+    shard.reload()
+    shard.machine.write_back.begin_storing()
+    shard.machine.write_back.request_pages(1)
+    assert {TABLE_HASHES, TABLE_META} == tables
 
 
 def test_both_children_of_a_split_know_the_keys() -> None:
