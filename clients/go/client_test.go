@@ -228,6 +228,18 @@ func TestWatchResumesAfterSilenceBetweenFragments(t *testing.T) {
 	is(t, ErrCompacted, w.Err())
 }
 
+func TestWatchGivesASlowRevisionMoreTime(t *testing.T) {
+	c := scripted(t, func(number int32, call grpc.ServerStream) error {
+		if number > 3 {
+			return refuse(call, "INTERNAL", false)
+		}
+		call.SendMsg(&pb.WatchResponse{Created: true, Position: "start"})
+		time.Sleep(firstAttemptTimeout + 300*time.Millisecond)
+		return call.SendMsg(&pb.WatchResponse{Position: "end", Events: []*Event{{}}})
+	})
+	equal(t, true, must(c.Watch(background, Range{})).Next())
+}
+
 func TestBurstHoldsUpWritesButNoRenewal(t *testing.T) {
 	c := scripted(t, func(_ int32, call grpc.ServerStream) error { return call.SendMsg(&pb.KeepAliveResponse{}) })
 	for i := 0; i < inFlightMax; i++ {

@@ -23,6 +23,7 @@ type Watcher struct {
 	cancel context.CancelFunc
 	create *pb.WatchCreate // Its position is that after the pending events.
 
+	started   bool // WatchFrom has returned.
 	node      *node
 	stream    grpc.ClientStream // It is nil after a failure.
 	streamCtx context.Context
@@ -55,6 +56,7 @@ func (c *Client) WatchFrom(ctx context.Context, keys Range, position string) (*W
 		w.Close()
 		return nil, err
 	}
+	w.started = true
 	return w, nil
 }
 
@@ -139,6 +141,9 @@ func (w *Watcher) receive() *Error {
 		}
 		if response.Error != nil {
 			return errorFromDetail(response.Error)
+		}
+		if response.Created && w.started {
+			continue // A success would reset the attempt's timeout, and a slow revision would never arrive.
 		}
 		if events = append(events, response.Events...); !response.Fragment {
 			w.pending, w.create.Position = events, response.Position

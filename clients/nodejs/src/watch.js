@@ -2,13 +2,15 @@
 //
 // It reads only when its consumer asks for an event, so gRPC's flow control holds the node back.
 
-import { pause } from "./cluster.js";
+import { pause, stopwatch } from "./cluster.js";
 import { cancelled, fromGrpc, RaftCacheError } from "./errors.js";
 import { decode, encode } from "./messages.js";
 
 const PROGRESS_MS = 1_000;
 /** A stream that has missed this many milliseconds of progress marks is dead. */
 const SILENCE_MS = 4 * PROGRESS_MS;
+/** A large response on a slow network looks like silence, so the limit doubles up to this. It allows 1 MiB at 16 KiB/s. */
+const SILENCE_MS_MAX = 16 * SILENCE_MS;
 const RESUME_DELAY_MS = 50;
 
 export class Watch {
@@ -81,11 +83,12 @@ export class Watch {
 
   /** Returns the events up to the next position. It drops the fragments of a failed stream, which the next one repeats. */
   async #readRevisions() {
-    for (;;) {
+    for (let silenceMs = SILENCE_MS; ; ) {
+      const elapsed = stopwatch();
       try {
         const events = [];
         for (;;) {
-          const response = await this.#read(SILENCE_MS);
+          const response = await this.#read(silenceMs);
           for (const event of response.events) events.push({ ...event, shard: response.shard });
           if (!response.fragment) return { events, position: response.position };
         }
@@ -94,6 +97,7 @@ export class Watch {
         // The secret may have been rotated. If not, the next stream is refused too.
         if (!error.retryable && error.reason !== "UNAUTHENTICATED") throw error;
         if (error.reason === "UNAVAILABLE") this.#endpoint.suspect();
+        if (elapsed() > 0.9 * silenceMs) silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
       }
       await pause(RESUME_DELAY_MS, this.#closing.signal);
       await this.#connect();

@@ -183,6 +183,17 @@ test("a watch resumes before an incomplete revision, and reports compaction", as
   assert.deepEqual(seen, ["a1", "b1", "c2"]);
 });
 
+test("a watch gives a slow response more time", async (t) => {
+  let streams = 0;
+  const Watch = (stream) => {
+    stream.write(++streams > 3 ? { error: { reason: "INTERNAL" } } : { created: true, position: "0" });
+    setTimeout(() => stream.write({ events: [{}], position: "1" }), 4_300);
+  };
+  const watch = await connect(t, await serve(t, { Watch })).watch();
+  await watch[Symbol.asyncIterator]().next();
+  assert.equal(watch.position, "1");
+});
+
 test("a watch has a position to resume from before its first event", async (t) => {
   const client = connect(t, await serve(t, { Watch: (stream) => stream.write({ created: true, position: "5" }) }));
   assert.equal((await client.watch()).position, "5");
