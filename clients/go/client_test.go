@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"reflect"
 	"runtime"
 	"strings"
@@ -238,6 +239,24 @@ func TestWatchGivesASlowRevisionMoreTime(t *testing.T) {
 		return call.SendMsg(&pb.WatchResponse{Position: "end", Events: []*Event{{}}})
 	})
 	equal(t, true, must(c.Watch(background, Range{})).Next())
+}
+
+func TestWatchResumesWithASecretThatAnotherCallHasLoaded(t *testing.T) {
+	address, _ := scriptedNode(t, func(number int32, call grpc.ServerStream) error {
+		call.SendMsg(&pb.WatchResponse{Created: true})
+		if received, _ := metadata.FromIncomingContext(call.Context()); received["authorization"][0] == "Bearer new" && number <= 5 {
+			call.SendMsg(&pb.WatchResponse{Events: []*Event{{}}})
+		}
+		return refuse(call, "UNAUTHENTICATED", false)
+	})
+	// Streams 1 to 3 have the old token. After stream 5, the new one is refused too.
+	file := t.TempDir() + "/token"
+	is(t, nil, os.WriteFile(file, []byte("old"), 0o600))
+	c := connect(t, address+"?token_file="+file)
+	first, second := must(c.Watch(background, Range{})), must(c.Watch(background, Range{}))
+	is(t, nil, os.WriteFile(file, []byte("new"), 0o600))
+	equal(t, []bool{true, true, false}, []bool{first.Next(), second.Next(), second.Next()})
+	is(t, ErrUnauthenticated, second.Err())
 }
 
 func TestBurstHoldsUpWritesButNoRenewal(t *testing.T) {

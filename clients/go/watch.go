@@ -95,7 +95,8 @@ func (w *Watcher) Close() { w.cancel() }
 
 // attempt receives one complete response. The stream outlives the attempt, unless that fails.
 func (w *Watcher) attempt(ctx context.Context, n *node) *Error {
-	if w.stream == nil {
+	wasOpen := w.stream != nil
+	if !wasOpen {
 		headers, _ := metadata.FromOutgoingContext(ctx)
 		w.streamCtx, w.endStream = context.WithCancel(metadata.NewOutgoingContext(w.ctx, headers))
 		w.node = n
@@ -112,6 +113,9 @@ func (w *Watcher) attempt(ctx context.Context, n *node) *Error {
 	case <-ctx.Done():
 		w.endStream()
 		failure = <-result
+	}
+	if wasOpen && failure != nil && failure.Reason == ErrUnauthenticated {
+		failure.retryable = true // The stream's secret may be older than the client's.
 	}
 	w.stream = nil
 	return failure
