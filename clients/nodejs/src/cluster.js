@@ -37,6 +37,8 @@ export function stopwatch() {
 export const pause = (ms, signal) => sleep(Math.max(ms, 0), undefined, { signal }).catch(() => {});
 
 export class Cluster {
+  /** The client sets it before it revokes its leases. No lease may be granted after that. */
+  isClosing = false;
   #url;
   #authorization;
   /** The cluster's id. With it, another cluster that takes over an address refuses the calls. */

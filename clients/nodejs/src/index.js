@@ -92,6 +92,7 @@ export class Client {
   }
 
   async #close() {
+    this.#cluster.isClosing = true;
     const timer = setTimeout(() => this.#cluster.close(), CLOSE_MS);
     await Promise.allSettled([...this.#cleanups].map((cleanup) => cleanup()));
     clearTimeout(timer);

@@ -29,6 +29,7 @@ class Lease {
   static async grant(cluster, cleanups, method, { signal, ttlMs = TTL_MS, ...request }) {
     for (let grants = 0; grants < GRANTS_MAX; grants += 1) {
       if (signal?.aborted) throw cancelled(signal);
+      if (cluster.isClosing) throw closed();
       const lease = new Lease();
       lease.#cluster = cluster;
       lease.#cleanups = cleanups.add(lease.#cleanup);

@@ -249,6 +249,16 @@ test("a lock waits for a place in a full queue, and through an outage", async (t
   assert.equal((await client.lock("k", { ttlMs: 1_000_000 })).token, 5n);
 });
 
+test("a lock makes no new claim while the client closes", async (t) => {
+  const Lock = t.mock.fn((_, reply) => {
+    reply(null, Lock.mock.callCount() === 0 ? {} : { lease: 8, token: 1 });
+    setTimeout(() => client.close(), 300); // By then, the lock waits for a place in the queue.
+  });
+  const client = connect(t, await serve(t, { GrantLease, Lock, RevokeLease: () => {} }));
+  await client.lease("k");
+  await assert.rejects(client.lock("k"), { reason: "CLIENT_CLOSED" });
+});
+
 test("arguments that protobuf would change silently are refused", async (t) => {
   const client = connect(t, "127.0.0.1:1");
   const calls = [
