@@ -9,8 +9,8 @@ namespaces, and its commands in order. A command is:
     key | value
 
 Only a put without any option is stored as its key and value, because it is most of what a cache writes. Every other
-command has the flag PACKED and no key. Its value is the operation as nodes forward it: a `_SIMPLE_PUT`, or else the
-format that follows from its fields.
+command has the flag PACKED. Its value is the operation as nodes forward it: a `_SIMPLE_PUT`, or else the format that
+follows from its fields. Its key is empty, or holds the later tokens of a `PutRun`.
 
 Rules of this file:
 - Decoding raises `MalformedBytes`, or `UnsupportedVersion` for a newer version, and never anything else.
@@ -98,9 +98,9 @@ _OPERATION: Final[DataclassFormat[Operation]] = DataclassFormat("an operation", 
 @dataclass(slots=True)
 class PutRun:
     """Adjacent unconditional puts in a log entry that have consecutive sequence numbers of one client session, or
-    that each have an idempotency key. Puts with neither are logged as one `PutMany`.
+    that each have an idempotency key. They are separate commands, but applying them together takes half the CPU time.
 
-    They are separate commands, but applying them together takes half the CPU time.
+    A run is encoded as one `PutMany`. If it has neither a stamp nor tokens, it is also decoded as that.
     """
 
     keys: list[bytes]
@@ -109,15 +109,10 @@ class PutRun:
     """The slot of each key as the log entry states it. The list is empty if the entry states no slots."""
     stamp: SessionStamp | None
     """The session stamp of the first put, or None. Each later put has the next sequence number."""
-    by_column: bool = False
-    """Whether the log stores these puts as one `PutMany` command, with a column of keys and a column of values, instead
-    of as separate commands.
-    """
     ttl_ms: int = 0
     namespace: int = 0
-    """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""
     tokens: list[IdempotencyToken] = field(default_factory=list)
-    """The token of each put, which requires `by_column`. They pass `can_share_run`."""
+    """The token of each put. They pass `can_share_run`."""
 
     def commands(self) -> list[Command]:
         """Returns the puts as separate commands, each with its own slot, and its sequence number or token."""
@@ -135,7 +130,7 @@ class PutRun:
 
 def put_run_of(puts: PutMany, first: SessionStamp | None) -> PutRun:
     """Returns `puts` as a `PutRun` whose first put has the stamp `first`."""
-    return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
+    return PutRun(puts.keys, puts.values, [], first, puts.ttl_ms, puts.namespace)
 
 
 def encode_batch(
@@ -158,14 +153,10 @@ def encode_batch(
         parts = [b""]
         for command in commands:
             if isinstance(command, PutRun):
-                if command.by_column:
-                    puts = PutMany(command.keys, command.values, command.ttl_ms, command.namespace)
-                    whole = Command(puts, SHARD_WIDE, command.stamp, command.tokens[0] if command.tokens else None)
-                    flags = _PACKED | _RUN if command.tokens or command.stamp is not None else _PACKED
-                    _encode_packed(parts, whole, flags, pack_run_tokens(command.tokens))
-                else:
-                    count += len(command.keys) - 1
-                    _encode_run(parts, command)
+                puts = PutMany(command.keys, command.values, command.ttl_ms, command.namespace)
+                whole = Command(puts, SHARD_WIDE, command.stamp, command.tokens[0] if command.tokens else None)
+                flags = _PACKED | _RUN if command.tokens or command.stamp is not None else _PACKED
+                _encode_packed(parts, whole, flags, pack_run_tokens(command.tokens))
                 continue
             operation = command.operation
             stamp = command.stamp
@@ -210,17 +201,6 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, later_token
     elif stamp is not None:
         flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
     parts += (_head(tag, flags, command.slot, len(later_tokens), len(body)), identity, later_tokens, body)
-
-
-def _encode_run(parts: list[bytes], run: PutRun) -> None:
-    """Appends each put of `run` to `parts` as a separate command."""
-    assert run.stamp is not None, "puts without a stamp are stored by column"
-    session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
-    user = run.stamp.user
-    for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
-        head = _head(_PUT, _STAMPED, slot, len(key), len(value))
-        parts += (head, _stamp(session, sequence, first_unacked, user), key, value)
-        sequence += 1
 
 
 def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:

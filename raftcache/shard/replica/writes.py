@@ -424,7 +424,7 @@ def _join_run(commands: list[Command | PutRun], put: Operation, token: Idempoten
         run = last
     elif type(first := last.operation) is Put and first.is_plain():
         tokens = [] if last.idempotency is None else [last.idempotency]
-        run = PutRun([first.key], [first.value], [], None, True, first.ttl_ms, first.namespace, tokens)
+        run = PutRun([first.key], [first.value], [], None, first.ttl_ms, first.namespace, tokens)
     else:
         return False
     if run.ttl_ms != put.ttl_ms or run.namespace != put.namespace or bool(run.tokens) != (token is not None):
