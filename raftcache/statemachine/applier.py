@@ -218,7 +218,7 @@ class EntryApplier:
         """Stores encoded results for retries, and records in their namespace until when those may come."""
         expiry_ms = self._keys.idempotency.store_results(tokens, results, self._keys.clock_ms)
         if namespace != DEFAULT_NAMESPACE and (stats := self._keys.namespaces.stats.get(namespace)) is not None:
-            stats.retried_until_ms = max(stats.retried_until_ms, expiry_ms)
+            stats.retryable_until_ms = max(stats.retryable_until_ms, expiry_ms)
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command unless its session has seen `stamp` before."""

@@ -63,7 +63,7 @@ class WriteBack:
     @property
     def unstored_bytes(self) -> int:
         """The approximate memory in bytes of the records that wait in the memtable."""
-        return self._records.bytes
+        return self._records.active_bytes + self._records.frozen_bytes
 
     @property
     def unstored_records(self) -> int:

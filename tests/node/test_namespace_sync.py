@@ -296,7 +296,7 @@ def test_a_conversion_is_refused_while_a_write_may_be_retried(key: bytes) -> Non
     scene.nodes.ask(scene.leader, put, idempotency=token(1, idempotency_ttl_ms=4_000))
     scene.nodes.tick(20)
     with pytest.raises(PreconditionFailed, match="a second time") as refusal:
-        scene.convert(scene.versions())
+        scene.convert()
     assert 1_000 < int(refusal.value.metadata["wait_ms"]) <= 2_000
     scene.nodes.tick(20)
     scene.convert(scene.versions())

@@ -47,6 +47,7 @@ def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) ->
     assert first[1] == nodes.ask(nodes[1], put, idempotency=token(1)).result
 
 
+@pytest.mark.interpreted
 def test_segments_wait_for_a_running_write_back(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica goes on applying while earlier segments wait for the disk."""
     write_back = machine_of(nodes[1]).write_back

@@ -2952,14 +2952,15 @@ class ReplaceNamespaceRequest(_message.Message):
     old_name: _builtins.str
     """An unused name for the replaced namespace."""
     if_version: _builtins.str
-    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`,
-    none of its locks is held, and the idempotency keys of its writes have expired. If only those remain, the error's
-    metadata `wait_ms` says for how long.
+    """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`, and
+    none of its locks is held.
     """
     if_replacement_version: _builtins.str
     """The same for `replacement`. So a delayed call cannot put the unfinished copy of a later attempt in place."""
     ignore_retries: _builtins.bool
-    """Whether to go on although idempotency keys remain. A retry of their writes may then be applied a second time."""
+    """Unless this is set, the call fails with PRECONDITION_FAILED while a write to `name` with an idempotency key may be
+    retried, because the replacement could apply it a second time. The error's metadata `wait_ms` says for how long.
+    """
     def __init__(
         self,
         *,

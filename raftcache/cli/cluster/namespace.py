@@ -163,7 +163,7 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
 @namespace.command()
 @click.argument("name")
 @click.option("--pinned/--sharded", default=None, help="The kind that the namespace is to get.")
-@click.option("--ignore-retries", is_flag=True, help="Do not wait. A write that is retried later may be applied twice.")
+@click.option("--ignore-retries", is_flag=True, help="Do not wait for idempotency keys. A retry may then apply twice.")
 @target_options
 @output_option
 def convert(name: str, pinned: bool | None, ignore_retries: bool, target: Target, output: str) -> None:
@@ -173,8 +173,8 @@ def convert(name: str, pinned: bool | None, ignore_retries: bool, target: Target
     them over all shards.
 
     Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
-    copy its name and settings in one step. Before that step, it waits until the last write with an idempotency key is five minutes
-    old. The original stays as NAME.old until you drop it. Here --timeout is the time for each request.
+    copy its name and settings in one step. Before that step, it waits until the idempotency keys of earlier writes have expired, by
+    default within five minutes. The original stays as NAME.old until you drop it. Here --timeout is the time for each request.
 
     \b
     raftcache namespace convert redis-0 --sharded

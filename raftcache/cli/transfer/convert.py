@@ -6,6 +6,7 @@ Rules of this file:
 - The keys of NAME are only read, and stay under NAME.old. So no failure and no interruption loses a key. A cache
   may still evict keys to make room for its copy.
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
+- The copy lacks NAME's idempotency keys, so the rename waits until they have expired.
 """
 
 import time
@@ -65,7 +66,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
                 if_replacement_version=filled.version,
                 ignore_retries=ignore_retries,
             )
-            done = _replace_after_retries(admin, request)
+            done = _replace_when_safe(admin, request)
         except (CliError, RaftCacheError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
@@ -76,7 +77,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
 
 
-def _replace_after_retries(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
+def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
     """Sends `request` until no write to the original can be retried any more, and returns what was done."""
     while True:
         admin.restart_deadline()

@@ -26,7 +26,7 @@ _EOS: Final = 256
 _PADDING_BITS_MAX: Final = 7
 _NOTHING: Final = 0
 _SYMBOL: Final = 1
-_END: Final = 2
+_INVALID: Final = 2
 
 
 def _codes() -> list[str]:
@@ -85,14 +85,14 @@ _PADDING_NODES: Final = _padding_nodes()
 
 
 def _step(node: int, nibble: int) -> tuple[int, int, int]:
-    """Walks the tree by four bits. Returns the next node, what those bits complete, and the symbol if they complete one.
-    No code is shorter than five bits.
+    """Walks the tree by four bits. Returns the next node; whether they complete `_NOTHING`, a `_SYMBOL` or the
+    `_INVALID` EOS; and that symbol. They cannot complete two, because a code has at least five bits.
     """
     outcome, symbol = _NOTHING, 0
     for shift in (3, 2, 1, 0):
         node = _TREE[node][nibble >> shift & 1]
         if node < 0:
-            node, outcome, symbol = 0, _END if node == ~_EOS else _SYMBOL, ~node & 0xFF
+            node, outcome, symbol = 0, _INVALID if node == ~_EOS else _SYMBOL, ~node & 0xFF
     return node, outcome, symbol
 
 
@@ -107,7 +107,7 @@ def decode(data: bytes) -> bytes:
         node, outcome = _STEPS[step], _STEPS[step + 1]
         if outcome == _SYMBOL:
             symbols.append(_STEPS[step + 2])
-        elif outcome == _END:
+        elif outcome == _INVALID:
             raise HpackError("a Huffman string contains EOS")
     if node not in _PADDING_NODES:
         raise HpackError("a Huffman string is padded with something else than the first bits of EOS")

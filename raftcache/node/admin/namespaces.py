@@ -135,7 +135,11 @@ class NamespaceAdmin:
 
         def check(namespace: Namespace, parts: list[SuspendedPart]) -> None:
             if if_versions and namespace.name in if_versions:
-                _check_unused(namespace, if_versions[namespace.name], parts, ignore_retries=ignore_retries)
+                _check_unused(namespace, if_versions[namespace.name], parts)
+            wait_ms = max([part.retryable_for_ms for part in parts], default=0)
+            if wait_ms and namespace.name == name and not ignore_retries:
+                message = f"for {wait_ms // 1000 + 1} s more, a client may retry a write to {namespace.name}"
+                raise RetriesPending(f"{message}, which would apply a second time", metadata={"wait_ms": str(wait_ms)})
 
         listed = await self._update_names(
             name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), check
@@ -287,9 +291,9 @@ async def _decode_reports(usage: list[NamespaceUsageReport]) -> list[ReplicaUsag
     return reports
 
 
-def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart], *, ignore_retries: bool) -> None:
+def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]) -> None:
     """Raises `PreconditionFailed` if clients were still using a suspended namespace: its keys have changed since
-    `version`, a lock in it is held, or a write may be retried. The copy has neither its locks nor its idempotency keys.
+    `version`, or a lock in it is held. `parts` holds its state in each shard.
     """
     if version != _version(namespace, sum([part.changes for part in parts])):
         advice = "stop the clients that write to it, and try again"
@@ -297,12 +301,6 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
     if locked_ms := max([part.locked_for_ms for part in parts], default=0):
         advice = f"stop the clients that use them, and try again after {locked_ms // 1000 + 1} s"
         raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
-    if not ignore_retries and (wait_ms := max([part.retried_for_ms for part in parts], default=0)):
-        raise RetriesPending(
-            f"for {wait_ms // 1000 + 1} s more, a client may retry a write to {namespace.name}, which the copy would "
-            "apply a second time",
-            metadata={"wait_ms": str(wait_ms)},
-        )
 
 
 def _no_quota_note(namespace: Namespace) -> str:

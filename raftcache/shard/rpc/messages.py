@@ -254,7 +254,7 @@ class SuspendedPart(Struct):
     """The number of changes to the namespace's keys in this shard, not counting expiries."""
     locked_for_ms: int
     """How long the namespace's locks may still be held, or 0 if none is held."""
-    retried_for_ms: int
+    retryable_for_ms: int
     """How long its writes with idempotency keys may still be retried, or 0."""
     revision: int
     """The shard's revision. It is an upper bound of the namespace's fencing tokens in this shard."""

@@ -9,6 +9,7 @@ Rules of this file:
 - a range of removed keys is written soon, because scans pass over each of them: a client that takes the first key again
   and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
   cost a scan little, and written a thousand at a time each would cost a page of its own;
+- segments of idempotency keys are written early and alone, or they would push often written keys out of memory;
 - nothing is written while the disk is full: a commit would fail and destroy the state, and with it the replica's vote.
   Little waits in memory then, because the log accepts no client data.
 """
@@ -66,7 +67,7 @@ REMOVED_TOGETHER_MAX = 256
 the tombstones are so scattered that a scan skips at most 16 for each key that it finds.
 """
 NEW_SEGMENTS_MAX = 32
-"""This many segments of idempotency keys are written by themselves. They would push often written keys out of memory."""
+"""How many segments of idempotency keys are written together. Their 128 KB take one or two slices."""
 
 
 def _has_emptied_range(machine: StateMachine) -> bool:

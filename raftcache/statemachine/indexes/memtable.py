@@ -347,11 +347,6 @@ class Memtable:
             self.removed -= record is None
         self.active_bytes -= self.frozen_bytes
 
-    @property
-    def bytes(self) -> int:
-        """The approximate memory in bytes of all buffered writes that have not reached the store yet."""
-        return self.active_bytes + self.frozen_bytes
-
     def write_back(self, records_max: int, bytes_max: int) -> int:
         """Moves the next frozen records to the store, and returns the bytes of memory that this freed. It stops after
         `records_max` records, or with the record that reaches `bytes_max`.

@@ -39,6 +39,7 @@ TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
 TABLE_IDEMPOTENCY = b"W"
+"""It must stay the last table, because `WriteBack` treats all records from here on as segments."""
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1

@@ -117,7 +117,7 @@ class NamespaceStats(Packed):
     """The shard time by which all claims to the namespace's locks will have expired. It is not tracked for the default
     namespace.
     """
-    retried_until_ms: U64 = 0
+    retryable_until_ms: U64 = 0
     """The same for the idempotency keys of its writes."""
 
 

@@ -35,7 +35,7 @@ of writes (at 100 MB/s) ahead of the log's own fdatasync.
 """
 
 _ZEROS = bytes(64 << 10)
-"""One write of zeros. Linux caches it as one folio, and each later sync of a part of it visits all its blocks."""
+"""One write. It is small, because Linux caches it as one folio, all of whose blocks each later sync in it visits."""
 
 
 class DiskFile(Protocol):

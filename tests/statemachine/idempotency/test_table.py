@@ -283,7 +283,7 @@ def test_a_namespace_knows_until_when_its_writes_may_be_retried(operation: Opera
     split_machine(parent.machine, (children[0].machine, children[1].machine), 8192)
     for child in children:
         child.reload()
-        assert [1000 + TTL_MS, 0] == [child.machine.namespaces.stats[each].retried_until_ms for each in (16, 17)]
+        assert [1000 + TTL_MS, 0] == [child.machine.namespaces.stats[each].retryable_until_ms for each in (16, 17)]
 
 
 def test_a_filling_child_has_exactly_the_segments_that_it_was_sent() -> None:

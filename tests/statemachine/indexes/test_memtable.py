@@ -58,7 +58,7 @@ def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], sl
         if not table.frozen:
             table.freeze()
         table.write_back(slice_records, 1 << 20)
-    assert 0 == table.bytes
+    assert 0 == table.active_bytes == table.frozen_bytes
     assert sorted(now.items()) == list(records.scan(b"", None))
 
 

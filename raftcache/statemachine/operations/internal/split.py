@@ -241,7 +241,7 @@ class OpenShard(SplitOperation):
             stats = namespaces.stats[number]
             # Transactions compare this count, so it must not begin again.
             stats.creations, stats.locked_until_ms = totals.stats.creations, totals.stats.locked_until_ms
-            stats.retried_until_ms = totals.stats.retried_until_ms
+            stats.retryable_until_ms = totals.stats.retryable_until_ms
             # Statistics add up the shards, so only one child continues the parent's counts.
             slot = pinned_slot(number) if is_pinned(number) else self.parent_slots[0]
             if self.slots[0] <= slot < self.slots[1]:
