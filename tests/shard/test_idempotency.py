@@ -1,6 +1,6 @@
 """Writes with an idempotency key apply once in a cluster, whatever happens between their attempts."""
 
-from itertools import permutations
+from itertools import count, permutations
 from typing import Any
 
 import pytest
@@ -159,16 +159,48 @@ def test_a_full_disk_stores_no_values_and_repeats_few(nodes: InProcessCluster) -
     assert nodes.ask(nodes[1], Delete(b"k"), idempotency=token(4)).result.succeeded
 
 
-def test_large_results_take_a_small_part_of_a_small_disk() -> None:
-    """They also leave room for the same user's small ones."""
-    nodes = InProcessCluster(memtable_bytes=64 << 10)
-    leader, swap = nodes.lead(), Put(b"k", bytes(9000), return_previous=True)
-    leader.disk_free = nodes.settings.storage.disk_free_bytes_min + 4_000_000
-    nodes.tick(11)
-    results = [nodes.ask(leader, swap, idempotency=token(key)).result for key in range(1, 40)]
-    assert isinstance(results[-1], Overloaded)
-    assert 180_000 < machine_of(leader).table.idempotency.index.used_bytes < 220_000
-    assert 1 == increment(nodes, leader, 99).result.value
+def fill_small_disk(nodes: InProcessCluster, keys: list[bytes], rounds: int) -> list[int]:
+    """Gives each node 500 KB of room, and stores all large results that fit. Returns their bytes after each count."""
+    numbers, stored = count(1), []
+    for node in nodes:
+        node.disk_free = nodes.settings.storage.disk_free_bytes_min + 4_000_000
+    nodes.tick(30)
+    for _ in range(rounds):
+        for swap in [Put(key, bytes(4000), return_previous=True) for key in keys]:
+            while not isinstance(nodes.ask(nodes[1], swap, idempotency=token(next(numbers))).result, Overloaded):
+                pass
+        nodes.tick(11)
+        replicas = nodes[1].engine.registry.replicas.values()
+        stored.append(sum(each.machine.table.idempotency.index.used_bytes for each in replicas if each.machine))
+    return stored
+
+
+def assert_another_user_has_room(nodes: InProcessCluster) -> None:
+    for number, put in enumerate([Put(b"a", b""), Put(b"a", b"", return_previous=True)]):
+        assert nodes.ask(nodes[1], put, idempotency=token(number, user=9)).result.succeeded
+
+
+@pytest.mark.parametrize("keys", [[b"a"], [b"a", b"b", b"c", b"d"]], ids=["one shard", "all shards"])
+def test_large_results_take_a_small_part_of_a_small_disk(keys: list[bytes]) -> None:
+    """They leave room for other users, and for the same user's small ones."""
+    nodes = InProcessCluster(shards=4, memtable_bytes=64 << 10)
+    assert 170_000 < max(fill_small_disk(nodes, keys, rounds=10)) < 230_000
+    assert 1 == increment(nodes, nodes[1], 9999).result.value
+    assert_another_user_has_room(nodes)
+
+
+def test_the_copies_of_splits_stop_only_the_user_who_has_many_keys() -> None:
+    """Three copies exceed the node's room. That user's retries still get their results."""
+    nodes = SplitCluster(memtable_bytes=64 << 10)
+    fill_small_disk(nodes, [b"a"], rounds=5)
+    increment(nodes, nodes[1], 9998)
+    lower, _ = nodes.split()
+    nodes.tick(30)
+    nodes.split(lower, 4096)
+    nodes.tick(30)
+    assert isinstance(increment(nodes, nodes[1], 9999).result, Overloaded)
+    assert 1 == increment(nodes, nodes[1], 9998).result.value
+    assert_another_user_has_room(nodes)
 
 
 def test_a_snapshot_carries_the_keys(nodes: InProcessCluster) -> None:

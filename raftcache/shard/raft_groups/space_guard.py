@@ -19,6 +19,7 @@ from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
+from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.state.store import StateLost
 
@@ -96,16 +97,16 @@ class SpaceGuard:
         the memory's size, for their index. No quota counts them, so they could otherwise displace the keys of caches.
         """
         env, replicas = self._env, self._replicas.values()
-        used = {
-            each: each.machine.table.idempotency.index.used_bytes for each in replicas if each.machine and each.is_open
-        }
-        room = (usable_bytes(env) + sum([each.space.state_bytes for each in used])) // 8
+        indexes = {each: each.machine.table.idempotency.index for each in replicas if each.machine and each.is_open}
+        room = (usable_bytes(env) + sum([each.space.state_bytes for each in indexes])) // 8
         room = min(
             max(room, env.settings.storage.memtable_bytes), env.settings.limits.memory_bytes_max // 3 or UNLIMITED
         )
-        free = room - sum(used.values())
-        for replica, own in used.items():
-            replica.writes.idempotency_bytes_max = max(0, own + free)
+        node_bytes: dict[int, int] = {}
+        for index in indexes.values():
+            node_bytes |= {user: node_bytes.get(user, 0) + size for user, size in index.bytes_by_user.items()}
+        for replica, index in indexes.items():
+            replica.writes.idempotency_budget = IdempotencyBudget(index, node_bytes, room, len(indexes))
 
     def _can_reuse_pages(self, free: int) -> bool:
         """Returns whether the databases have enough free pages for writes to go on with only `free` bytes of disk."""

@@ -35,7 +35,9 @@ from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
-from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run, with_table_limit
+from raftcache.statemachine.idempotency.budget import IdempotencyBudget
+from raftcache.statemachine.idempotency.index import IdempotencyIndex
+from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -82,7 +84,7 @@ class PendingWrites:
         """
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
-        self.idempotency_bytes_max = UNLIMITED
+        self.idempotency_budget = IdempotencyBudget(IdempotencyIndex(), {}, UNLIMITED, 1)
         """The room that this node has for the shard's idempotency keys. `SpaceGuard` sets it."""
         self._settings = env.settings
         self._observer = env.observer
@@ -280,7 +282,7 @@ class PendingWrites:
                 opened += 1
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
             if (token := request.idempotency) is not None:
-                token = with_table_limit(token, self.idempotency_bytes_max, returns_values=request.returns_values())
+                token = self.idempotency_budget.with_limit(token, returns_values=request.returns_values())
             if request.stamp is not None and type(operation) is PutMany:
                 commands.append(put_run_of(operation, request.stamp))
             elif request.stamp is not None or not _join_run(commands, operation, token):

@@ -5,5 +5,6 @@ acknowledges nothing and names no shard. So results end by age, stay on disk, an
 
 - `table`: decides whether a write is new, and stores its result.
 - `index`: finds the record that holds a key.
+- `budget`: divides a node's disk and memory among users.
 - `records`: the formats of a key in the log, and of the stored results.
 """

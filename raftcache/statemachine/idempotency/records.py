@@ -51,21 +51,8 @@ def make_token(
 ) -> IdempotencyToken:
     """Returns a write's token. `previous` is the key hash of a write that must be applied before it."""
     # A split sends a segment in one frame, which has room for a result of `batch_bytes_max`.
-    ttl_ms, bytes_max, result_bytes_max = (
-        limits.idempotency_ttl_ms,
-        limits.idempotency_bytes_max,
-        limits.batch_bytes_max,
-    )
-    return _pack_token(user, key_hash, request_hash, previous, ttl_ms, bytes_max, result_bytes_max)
-
-
-def with_table_limit(token: IdempotencyToken, bytes_max: int, *, returns_values: bool) -> IdempotencyToken:
-    """Returns `token` with the table's size limit lowered to `bytes_max`. A write that `returns_values` gets only three
-    quarters of it, so that large results leave room for small ones.
-    """
-    limits: tuple[int, int, int] = LIMITS.unpack_from(token, LIMITS_AT)
-    bytes_max = min(bytes_max, limits[1]) * (3 if returns_values else 4) // 4
-    return token if bytes_max == limits[1] else token[:LIMITS_AT] + LIMITS.pack(limits[0], bytes_max, limits[2])
+    ttl_ms, bytes_max = limits.idempotency_ttl_ms, limits.idempotency_bytes_max
+    return _pack_token(user, key_hash, request_hash, previous, ttl_ms, bytes_max, limits.batch_bytes_max)
 
 
 def can_share_run(first: IdempotencyToken, other: IdempotencyToken) -> bool:

@@ -48,6 +48,11 @@ _KEY_REUSED: Final = Failure(
     IdempotencyKeyReused.reason,
     "this idempotency-key was used for another request: send a new key with each new request",
 )
+_FULL: Final = Failure(
+    Overloaded.reason,
+    "the results of this user's recent writes with an idempotency-key fill the user's part of the shard or the node: "
+    "retry when older ones have expired, raise limits.idempotency_bytes_max, or give the nodes more disk and memory",
+)
 _OUT_OF_ORDER: Final = Failure(Overloaded.reason, "an earlier write of the batch is not applied yet")
 """The router would retry `Unavailable` in vain, and hold up other requests. Only the whole batch can be repeated."""
 _RESULT_DROPPED: Final = Failure(
@@ -98,12 +103,7 @@ class IdempotencyTable:
         index, previous = self.index, token[PREVIOUS_AT:LIMITS_AT]
         bytes_max: int = LIMITS.unpack_from(token, LIMITS_AT)[1]
         if index.bytes_by_user.get(u32_at(token, 0), 0) + added_bytes >= bytes_max - index.used_bytes - added_bytes:
-            return Failure(
-                Overloaded.reason,
-                f"the results of this user's recent writes with an idempotency-key fill the user's part of {bytes_max} "
-                "bytes in this shard: retry when older ones have expired, or raise limits.idempotency_bytes_max "
-                "(a small disk or memory lowers it)",
-            )
+            return _FULL
         if previous == NO_PREVIOUS:
             return None
         body = self._find(token[:USER_BYTES] + previous, now_ms)
