@@ -288,12 +288,13 @@ def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> 
     assert b"new" == scene.wire.call("GET price")
 
 
-@pytest.mark.parametrize("key", [b"{foo}", b"{bar}"])
-def test_a_conversion_is_refused_while_a_write_may_be_retried(key: bytes) -> None:
+@pytest.mark.parametrize(("key", "command"), [(b"{foo}", "PING"), (b"{bar}", "FLUSHDB")])
+def test_a_conversion_is_refused_while_a_write_may_be_retried(key: bytes, command: str) -> None:
     """The copy would hold the write's effect, in a shard that lacks its idempotency key."""
     scene = Scene("sharded", shards=2)
     put = Put(key, b"v", namespace=scene.leader.engine.metadata.namespaces.named(NAME).number)
     scene.nodes.ask(scene.leader, put, idempotency=token(1, idempotency_ttl_ms=4_000))
+    scene.wire.call(command)
     scene.nodes.tick(20)
     with pytest.raises(PreconditionFailed, match="a second time") as refusal:
         scene.convert()

@@ -9,8 +9,10 @@ Rules of this file:
 - The copy lacks NAME's idempotency keys, so the rename waits until they have expired.
 """
 
+import math
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -29,6 +31,8 @@ from raftcache.errors import RaftCacheError, RetriesPending
 from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
+WAIT_SLACK_NS = 20_000 * NS_PER_MS
+"""By how much a wait for idempotency keys may grow, because shard time falls behind in a failover."""
 _T = TypeVar("_T")
 
 
@@ -78,14 +82,26 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
 
 
 def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
-    """Sends `request` until no write to the original can be retried any more, and returns what was done."""
+    """Sends `request` once no write can be retried, and returns what was done. Raises: `CliError` if writes go on."""
+    clock, latest_ns = SystemClock(), math.inf
     while True:
         admin.restart_deadline()
         try:
             return admin.send(request).description
         except RetriesPending as refusal:
+            end_ns = clock.monotonic_ns() + int(refusal.metadata["wait_ms"]) * NS_PER_MS
+            if end_ns > latest_ns:
+                hint = "stop the clients that write to it, even if their writes change nothing, and try again"
+                raise CliError(refusal.message, code=ExitCode.PRECONDITION, hint=hint) from refusal
             note(f"waiting: {refusal.message} (--ignore-retries does not wait)")
-            time.sleep(int(refusal.metadata["wait_ms"]) / 1000)
+        latest_ns = min(latest_ns, end_ns + WAIT_SLACK_NS)
+        while clock.monotonic_ns() < end_ns:
+            time.sleep(1)
+            admin.restart_deadline()
+            with suppress(CliError, RaftCacheError):
+                (current,) = admin.namespaces(request.name)
+                if current.version != request.if_version and not current.silent_shards:
+                    break  # The next attempt reports the change.
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:

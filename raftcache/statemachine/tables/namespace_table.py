@@ -99,9 +99,14 @@ class NamespaceTable:
 
     def adopt(self, allocation: QuotaAllocation) -> None:
         """Replaces the shard's namespaces and quota shares. Namespaces that remain keep their statistics."""
+        # A flush gives a name a new number, and its writes may still be retried.
+        until_ms = {of.namespace.name: self.stats[number].retryable_until_ms for number, of in self.shares.items()}
         self.allocation = allocation
         self.shares = {share.namespace.number: share for share in allocation.shares}
-        self.stats = {number: self.stats.get(number) or NamespaceStats() for number in self.shares}
+        self.stats = {
+            number: self.stats.get(number) or NamespaceStats(retryable_until_ms=until_ms.get(share.namespace.name, 0))
+            for number, share in self.shares.items()
+        }
         self.demand = {number: self.demand.get(number) or QuotaDemand() for number in self.shares}
         listed = [share.namespace for share in allocation.shares]
         self.default_ttls_ms = {each.number: each.default_ttl_ms for each in listed}
@@ -247,5 +252,5 @@ class NamespaceTable:
         """Loads the namespaces that `store` wrote to `records`, if any. Raises: `Corruption`, `UnsupportedVersion`."""
         if records.get(NAMESPACES_KEY) is not None:
             stored = ShardNamespaces.load(records)
-            self.stats = stored.stats
+            self.shares, self.stats = {}, stored.stats
             self.adopt(stored.allocation)

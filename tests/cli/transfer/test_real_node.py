@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -53,6 +54,12 @@ class Space:
 
     def redis(self, command: str) -> Any:
         return self.commands.write([command.encode().split()])[0]
+
+    def delete_once(self, key: bytes) -> None:
+        """Deletes `key` in a call that has an idempotency key."""
+        request = kv_pb2.DeleteRequest(key=key, namespace=self.name).SerializeToString()
+        with grpc.insecure_channel(self.endpoints) as channel:
+            channel.unary_unary(f"/{SERVICE}/Delete")(request, timeout=60, metadata=[("idempotency-key", next(NAMES))])
 
     def push(self, key: str, length: int) -> None:
         self.redis(f"RPUSH {key} " + " ".join(map(str, range(length))))
@@ -274,12 +281,25 @@ def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.
 @pytest.mark.parametrize("options", [[], ["--ignore-retries"]])
 def test_a_conversion_waits_until_no_write_can_be_retried(space: Space, options: list[str]) -> None:
     """The operator may skip that."""
-    began, put = time.monotonic(), kv_pb2.PutRequest(key=b"k", namespace=space.name).SerializeToString()
-    with grpc.insecure_channel(space.endpoints) as channel:
-        channel.unary_unary(f"/{SERVICE}/Put")(put, timeout=60, metadata=[("idempotency-key", space.name)])
+    began = time.monotonic()
+    space.delete_once(b"h")
     said = output_of(space.endpoints, "namespace", "convert", space.name, "--pinned", *options)
     assert "is pinned now" in said
     assert "waiting" not in said if options else time.monotonic() - began > 7.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("key", "error"), [(b"h", "were changed"), (b"absent", "change nothing")])
+def test_a_conversion_stops_waiting_if_writes_go_on(
+    space: Space, monkeypatch: pytest.MonkeyPatch, key: bytes, error: str
+) -> None:
+    """It notices a changed key at its first look, and other writes when the wait should be over."""
+    copy, sleep = convert._copy_keys, Mock(side_effect=lambda seconds: (time.sleep(seconds), space.delete_once(key)))
+    monkeypatch.setattr(convert, "_copy_keys", lambda admin, **to: (copy(admin, **to), space.delete_once(b"absent")))
+    monkeypatch.setattr(convert, "time", Mock(sleep=sleep))
+    monkeypatch.setattr(convert, "WAIT_SLACK_NS", 0)
+    assert error in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
+    assert key == b"absent" or sleep.call_count == 1
 
 
 @pytest.mark.slow
