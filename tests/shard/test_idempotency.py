@@ -1,6 +1,6 @@
 """Writes with an idempotency key apply once in a cluster, whatever happens between their attempts."""
 
-from itertools import count, permutations
+from itertools import count, permutations, product
 from typing import Any
 
 import pytest
@@ -159,20 +159,18 @@ def test_a_full_disk_stores_no_values_and_repeats_few(nodes: InProcessCluster) -
     assert nodes.ask(nodes[1], Delete(b"k"), idempotency=token(4)).result.succeeded
 
 
-def fill_small_disk(nodes: InProcessCluster, keys: list[bytes], rounds: int) -> list[int]:
-    """Gives each node 500 KB of room, and stores all large results that fit. Returns their bytes after each count."""
-    numbers, stored = count(1), []
+def fill_small_disk(nodes: InProcessCluster, keys: list[bytes], users: int = 1, size: int = 4000) -> int:
+    """Gives each node a budget of 500 KB, and stores all results of `size` that fit at once. Returns their bytes."""
+    numbers = count(1)
     for node in nodes:
         node.disk_free = nodes.settings.storage.disk_free_bytes_min + 4_000_000
     nodes.tick(30)
-    for _ in range(rounds):
-        for swap in [Put(key, bytes(4000), return_previous=True) for key in keys]:
-            while not isinstance(nodes.ask(nodes[1], swap, idempotency=token(next(numbers))).result, Overloaded):
-                pass
-        nodes.tick(11)
-        replicas = nodes[1].engine.registry.replicas.values()
-        stored.append(sum(each.machine.table.idempotency.index.used_bytes for each in replicas if each.machine))
-    return stored
+    for user, swap in product(range(users), [Put(key, bytes(size), return_previous=True) for key in keys]):
+        while type(nodes.ask(nodes[1], swap, idempotency=token(next(numbers), user=user)).result) is not Overloaded:
+            pass
+    nodes.tick(2)
+    replicas = nodes[1].engine.registry.replicas.values()
+    return sum(each.machine.table.idempotency.index.used_bytes for each in replicas if each.machine)
 
 
 def assert_another_user_has_room(nodes: InProcessCluster) -> None:
@@ -184,15 +182,20 @@ def assert_another_user_has_room(nodes: InProcessCluster) -> None:
 def test_large_results_take_a_small_part_of_a_small_disk(keys: list[bytes]) -> None:
     """They leave room for other users, and for the same user's small ones."""
     nodes = InProcessCluster(shards=4, memtable_bytes=64 << 10)
-    assert 170_000 < max(fill_small_disk(nodes, keys, rounds=10)) < 230_000
+    assert 170_000 < fill_small_disk(nodes, keys) < 230_000
     assert 1 == increment(nodes, nodes[1], 9999).result.value
     assert_another_user_has_room(nodes)
 
 
+def test_many_users_cannot_exceed_twice_the_budget() -> None:
+    """Each of them is within its reserve before its one large result."""
+    assert 900_000 < fill_small_disk(InProcessCluster(memtable_bytes=64 << 10), [b"a"], 30, 100_000) < 1_200_000
+
+
 def test_the_copies_of_splits_stop_only_the_user_who_has_many_keys() -> None:
-    """Three copies exceed the node's room. That user's retries still get their results."""
+    """Three copies exceed the node's budget. That user's retries still get their results."""
     nodes = SplitCluster(memtable_bytes=64 << 10)
-    fill_small_disk(nodes, [b"a"], rounds=5)
+    fill_small_disk(nodes, [b"a"])
     increment(nodes, nodes[1], 9998)
     lower, _ = nodes.split()
     nodes.tick(30)

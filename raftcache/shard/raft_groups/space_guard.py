@@ -45,6 +45,7 @@ class SpaceGuard:
         self.refuses_deletes = False
         """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env
+        self._idempotency_budget = IdempotencyBudget()
         self._replicas = registry.replicas
         self._log = log
         self._disk_starved = ""
@@ -99,14 +100,12 @@ class SpaceGuard:
         env, replicas = self._env, self._replicas.values()
         indexes = {each: each.machine.table.idempotency.index for each in replicas if each.machine and each.is_open}
         room = (usable_bytes(env) + sum([each.space.state_bytes for each in indexes])) // 8
-        room = min(
+        self._idempotency_budget.bytes_max = min(
             max(room, env.settings.storage.memtable_bytes), env.settings.limits.memory_bytes_max // 3 or UNLIMITED
         )
-        node_bytes: dict[int, int] = {}
-        for index in indexes.values():
-            node_bytes |= {user: node_bytes.get(user, 0) + size for user, size in index.bytes_by_user.items()}
-        for replica, index in indexes.items():
-            replica.writes.idempotency_budget = IdempotencyBudget(index, node_bytes, room, len(indexes))
+        self._idempotency_budget.track(set(indexes.values()))
+        for replica in indexes:
+            replica.writes.idempotency_budget = self._idempotency_budget
 
     def _can_reuse_pages(self, free: int) -> bool:
         """Returns whether the databases have enough free pages for writes to go on with only `free` bytes of disk."""

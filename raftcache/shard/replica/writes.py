@@ -36,7 +36,6 @@ from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
-from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -52,7 +51,7 @@ from raftcache.statemachine.operations import (
     Result,
     SplitOperation,
 )
-from raftcache.statemachine.tables.namespaces import ANY_EPOCH, UNLIMITED
+from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
@@ -84,8 +83,8 @@ class PendingWrites:
         """
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
-        self.idempotency_budget = IdempotencyBudget(IdempotencyIndex(), {}, UNLIMITED, 1)
-        """The room that this node has for the shard's idempotency keys. `SpaceGuard` sets it."""
+        self.idempotency_budget = IdempotencyBudget()
+        """`SpaceGuard` replaces it by the node's."""
         self._settings = env.settings
         self._observer = env.observer
         self._pending = pending
@@ -282,7 +281,8 @@ class PendingWrites:
                 opened += 1
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
             if (token := request.idempotency) is not None:
-                token = self.idempotency_budget.with_limit(token, returns_values=request.returns_values())
+                index = machine.table.idempotency.index
+                token = self.idempotency_budget.with_limit(token, index, returns_values=request.returns_values())
             if request.stamp is not None and type(operation) is PutMany:
                 commands.append(put_run_of(operation, request.stamp))
             elif request.stamp is not None or not _join_run(commands, operation, token):

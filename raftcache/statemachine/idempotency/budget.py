@@ -6,29 +6,37 @@ may return values get three quarters of each limit, so that large results leave 
 
 from typing import Final
 
-from raftcache.statemachine.idempotency.index import IdempotencyIndex
+from raftcache.statemachine.idempotency.index import IdempotencyIndex, UsageByUser
 from raftcache.statemachine.idempotency.records import LIMITS, LIMITS_AT, IdempotencyToken, u32_at
 
 RESERVE_DIVISOR: Final = 8
-"""The users always get equal parts of this fraction of the budget, even if the copies of splits have overfilled it."""
+"""The users get equal parts of this fraction of the budget, even if the copies of splits have overfilled it."""
 
 
-class IdempotencyBudget:
-    """One shard's view of the budget, at the last count. `node_bytes` are each user's bytes in all `shards` of the node."""
+class IdempotencyBudget(UsageByUser):
+    """The bytes that the idempotency keys of all shards take on one node, and their limit."""
 
-    def __init__(self, index: IdempotencyIndex, node_bytes: dict[int, int], total_bytes: int, shards: int) -> None:
-        self._used_bytes, self._bytes_by_user = index.used_bytes, index.bytes_by_user.copy()
-        self._node_bytes, self._total_bytes, self._shards = node_bytes, total_bytes, shards
-        self._free_bytes = total_bytes - sum(node_bytes.values())
-        self._reserve_bytes = total_bytes // RESERVE_DIVISOR // (len(node_bytes) + 1)
+    def __init__(self) -> None:
+        super().__init__()
+        self.bytes_max = 1 << 60
+        self._indexes: set[IdempotencyIndex] = set()
 
-    def with_limit(self, token: IdempotencyToken, *, returns_values: bool) -> IdempotencyToken:
-        """Returns `token` with the size limit under which the table accepts no more than the user's part."""
-        user, free = u32_at(token, 0), self._free_bytes - (self._total_bytes // 4 if returns_values else 0)
-        left = max(free, self._reserve_bytes) - self._node_bytes.get(user, 0)
+    def track(self, indexes: set[IdempotencyIndex]) -> None:
+        """Counts exactly these indexes from now on."""
+        for index in indexes ^ self._indexes:
+            index.parent = self if index in indexes else None
+            for user, size in index.bytes_by_user.items():
+                self.add_bytes(user, size if index in indexes else -size)
+        self._indexes = indexes
+
+    def with_limit(self, token: IdempotencyToken, index: IdempotencyIndex, *, returns_values: bool) -> IdempotencyToken:
+        """Returns `token` with the size limit under which the table of `index` accepts no more than the user's part."""
+        user, free = u32_at(token, 0), self.bytes_max - self.used_bytes - (self.bytes_max // 4 if returns_values else 0)
+        if not returns_values or self.used_bytes < 2 * self.bytes_max:  # One large result may exceed a user's reserve.
+            free = max(free, self.bytes_max // RESERVE_DIVISOR // (len(self.bytes_by_user) + 1))
+        left = free - self.bytes_by_user.get(user, 0)
         if left > 0 and not returns_values:
             return token
-        # Large results could fill the budget before the next count, so each shard gets only its part of what is left.
-        limit = self._used_bytes + self._bytes_by_user.get(user, 0) + left // self._shards if left > 0 else 0
+        limit = index.used_bytes + index.bytes_by_user.get(user, 0) + left if left > 0 else 0
         ttl_ms, bytes_max, result_bytes_max = LIMITS.unpack_from(token, LIMITS_AT)
         return token[:LIMITS_AT] + LIMITS.pack(ttl_ms, min(limit, 3 * bytes_max // 4), result_bytes_max)

@@ -57,7 +57,26 @@ class _Partition:
         self.count += 1
 
 
-class IdempotencyIndex:
+class UsageByUser:
+    """Counts stored bytes, in total and for each user who has some. Its `parent` counts them too."""
+
+    def __init__(self) -> None:
+        self.used_bytes = 0
+        self.bytes_by_user: dict[int, int] = {}
+        self.parent: UsageByUser | None = None
+
+    def add_bytes(self, user: int, size: int) -> None:
+        """Counts `size` more bytes for `user`, or fewer if it is negative."""
+        self.used_bytes += size
+        if total := self.bytes_by_user.get(user, 0) + size:
+            self.bytes_by_user[user] = total
+        else:
+            del self.bytes_by_user[user]
+        if self.parent is not None:
+            self.parent.add_bytes(user, size)
+
+
+class IdempotencyIndex(UsageByUser):
     """Maps key ids to segments, and counts the bytes of each user.
 
     Python's salted `hash` gives partition and fingerprint, so that no client can make them collide. No result depends on
@@ -65,6 +84,7 @@ class IdempotencyIndex:
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.segments: dict[bytes, IndexedSegment] = {}
         """The segments by record key."""
         self.order: list[bytes] = []
@@ -72,8 +92,6 @@ class IdempotencyIndex:
         self.expiry_ms = NEVER_MS
         """The shard time at which the oldest segment expires."""
         self.hash = 0
-        self.used_bytes = 0
-        self.bytes_by_user: dict[int, int] = {}
         self._partitions: list[_Partition] = []
         self._by_number: dict[int, IndexedSegment] = {}
         self._last_number = 0
@@ -106,8 +124,8 @@ class IdempotencyIndex:
             user, size = u32_at(record, at), size + u32_at(record, at + KEY_ID_BYTES)
             if at + HEAD_BYTES == end or u32_at(record, at + HEAD_BYTES) != user:
                 segment.bytes_by_user[user] = segment.bytes_by_user.get(user, 0) + size
-                self.bytes_by_user[user] = self.bytes_by_user.get(user, 0) + size
-                self.used_bytes, size = self.used_bytes + size, 0
+                self.add_bytes(user, size)
+                size = 0
         self.hash ^= segment.hash
         segment.count, segment.hash = write_count(record), segment_hash(record)
         self.hash ^= segment.hash
@@ -127,10 +145,7 @@ class IdempotencyIndex:
         del self._by_number[segment.number]
         self.hash ^= segment.hash
         for user, size in segment.bytes_by_user.items():
-            self.used_bytes -= size
-            self.bytes_by_user[user] -= size
-            if not self.bytes_by_user[user]:
-                del self.bytes_by_user[user]
+            self.add_bytes(user, -size)
         if self.order:
             self.expiry_ms = self.segments[self.order[0]].expiry_ms
         else:

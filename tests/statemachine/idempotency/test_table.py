@@ -8,6 +8,7 @@ import pytest
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
+from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import PUT_BYTES
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
@@ -246,6 +247,19 @@ def test_a_write_back_requests_the_metadata_but_no_old_segment(monkeypatch: pyte
     shard.machine.write_back.begin_storing()
     shard.machine.write_back.request_pages(1)
     assert {TABLE_HASHES, TABLE_META} == tables
+
+
+def test_a_budget_follows_the_tables_that_it_tracks() -> None:
+    """It counts their earlier and later keys, until those expire or their table is gone."""
+    one, other, budget = Shard(), Shard(), IdempotencyBudget()
+    write(one, token(1, user=1), put := Put(b"k", b""))
+    budget.track({each.machine.table.idempotency.index for each in (one, other)})
+    write(other, token(1, user=1), put)
+    assert {1: 2 * PUT_BYTES} == budget.bytes_by_user
+    budget.track({one.machine.table.idempotency.index})
+    for shard in (one, other):
+        write(shard, token(2, user=2), put, at_ms=2 * TTL_MS)
+    assert (PUT_BYTES, {2: PUT_BYTES}) == (budget.used_bytes, budget.bytes_by_user)
 
 
 def test_both_children_of_a_split_know_the_keys() -> None:
