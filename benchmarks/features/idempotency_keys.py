@@ -1,7 +1,7 @@
 """Measures what an idempotency key adds to a put: `python -m benchmarks.features.idempotency_keys --help`.
 
-One cluster gets puts with keys at its full rate until the first keys expire. It then takes turns with a second cluster,
-which gets the same puts without keys. Both have default settings.
+Two clusters with default settings take turns at their full rate, one with keys and one without. Samples begin when the
+first keys expire. By then both have checkpoints to take and a log to scrub, which a fresh cluster does not.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from raftcache.config.settings import LimitsSection
 
 OUTSTANDING = 64
 SAMPLE_SECONDS = 1.0
+TURN_SECONDS = 5.0
 
 
 def put_load(system: Raftcache, keys: int, *, keyed: bool) -> Callable[[float], Measurement]:
@@ -40,7 +41,7 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=float, default=sustained, help="the load before the first sample (default %(default)d)"
     )
-    parser.add_argument("--pairs", type=int, default=30, help="pairs of samples (default 30)")
+    parser.add_argument("--pairs", type=int, default=120, help="pairs of samples (default %(default)d)")
     parser.add_argument(
         "--shards", type=int, default=DEFAULT_SHARDS, help="shards of each cluster (default: as `init`)"
     )
@@ -58,13 +59,13 @@ def main() -> None:
             put_load(keyed_system, options.keys, keyed=True),
         )
         end = time.monotonic() + options.seconds
-        while (left := end - time.monotonic()) > 0:
-            measured, metrics = keyed(min(left, 30)), keyed_system.metrics()
+        while time.monotonic() < end:
+            plain(TURN_SECONDS)
+            measured, metrics = keyed(TURN_SECONDS), keyed_system.metrics()
             say(
                 f"{measured.operations / measured.seconds:8,.0f} puts/s, {measured.cpu_us:.1f} CPU us, "
                 f"fullest table {metrics['raftcache_idempotency_bytes'] / 1e6:.0f} MB"
             )
-        plain(5 * SAMPLE_SECONDS)
         what = f"put at {OUTSTANDING}; with an idempotency key, CPU us"
         compare(what, options.pairs, lambda: plain(SAMPLE_SECONDS).cpu_us, lambda: keyed(SAMPLE_SECONDS).cpu_us)
 
