@@ -241,7 +241,7 @@ def test_a_write_back_requests_the_metadata_but_no_old_segment(monkeypatch: pyte
     stored = shard.records
     monkeypatch.setattr(stored, "is_cold", lambda: True)
     monkeypatch.setattr(
-        stored, "request_range", lambda lo, hi, *_: tables.update(k[:1] for k, _ in stored.scan(lo, hi))
+        stored, "request_range", lambda lo, hi, *_: tables.update(k[:1] for k, _ in stored.scan(lo, hi)) or True
     )
     shard.reload()
     shard.machine.write_back.begin_storing()
