@@ -182,7 +182,7 @@ def assert_another_user_has_room(nodes: InProcessCluster) -> None:
 def test_large_results_take_a_small_part_of_a_small_disk(keys: list[bytes]) -> None:
     """They leave room for other users, and for the same user's small ones."""
     nodes = InProcessCluster(shards=4, memtable_bytes=64 << 10)
-    assert 170_000 < fill_small_disk(nodes, keys) < 230_000
+    assert 180_000 < fill_small_disk(nodes, keys) < 220_000
     assert 1 == increment(nodes, nodes[1], 9999).result.value
     assert_another_user_has_room(nodes)
 
