@@ -409,7 +409,7 @@ class ShardWasSplit(PreconditionFailed):
 
 
 class RetriesPending(PreconditionFailed):
-    """A namespace cannot be replaced yet, because clients may retry writes to it for the metadata's `wait_ms`."""
+    """A namespace cannot be replaced while its writes may be retried. The metadata `wait_ms` says how long to wait."""
 
     case = "RETRIES_PENDING"
 

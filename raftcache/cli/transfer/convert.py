@@ -12,7 +12,6 @@ Rules of this file:
 import math
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -97,11 +96,18 @@ def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRe
         latest_ns = min(latest_ns, end_ns + WAIT_SLACK_NS)
         while clock.monotonic_ns() < end_ns:
             time.sleep(1)
-            admin.restart_deadline()
-            with suppress(CliError, RaftCacheError):
-                (current,) = admin.namespaces(request.name)
-                if current.version != request.if_version and not current.silent_shards:
-                    break  # The next attempt reports the change.
+            if _has_changed(admin, request.name, request.if_version):
+                break  # The next attempt reports the change.
+
+
+def _has_changed(admin: AdminClient, name: str, version: str) -> bool:
+    """Returns whether the namespace has another version now, and False if the cluster cannot tell."""
+    admin.restart_deadline()
+    try:
+        (current,) = admin.namespaces(name)
+    except (CliError, RaftCacheError):
+        return False
+    return current.version != version and not current.silent_shards
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:

@@ -84,7 +84,7 @@ class PendingWrites:
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self.idempotency_budget = IdempotencyBudget()
-        """`SpaceGuard` replaces it by the node's."""
+        """The node's budget for idempotency keys. It is unlimited until `SpaceGuard` first sees this replica."""
         self._settings = env.settings
         self._observer = env.observer
         self._pending = pending

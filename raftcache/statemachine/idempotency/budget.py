@@ -30,7 +30,7 @@ class IdempotencyBudget(UsageByUser):
         self._indexes = indexes
 
     def with_limit(self, token: IdempotencyToken, index: IdempotencyIndex, *, returns_values: bool) -> IdempotencyToken:
-        """Returns `token` with the size limit under which the table of `index` accepts no more than the user's part."""
+        """Returns `token` with its size limit lowered, so that the shard refuses a new key if the user is over budget."""
         user, free = u32_at(token, 0), self.bytes_max - self.used_bytes - (self.bytes_max // 4 if returns_values else 0)
         if not returns_values or self.used_bytes < 2 * self.bytes_max:  # One large result may exceed a user's reserve.
             free = max(free, self.bytes_max // RESERVE_DIVISOR // (len(self.bytes_by_user) + 1))

@@ -118,7 +118,7 @@ class NamespaceStats(Packed):
     namespace.
     """
     retryable_until_ms: U64 = 0
-    """The same for the idempotency keys of its writes."""
+    """The shard time until which a write with an idempotency key may be retried. It stays 0 in the default namespace."""
 
 
 class NamespaceTotals(Packed):

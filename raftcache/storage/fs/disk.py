@@ -35,7 +35,7 @@ of writes (at 100 MB/s) ahead of the log's own fdatasync.
 """
 
 _ZEROS = bytes(64 << 10)
-"""One write. It is small, because Linux caches it as one folio, all of whose blocks each later sync in it visits."""
+"""The zeros of one write. A larger write becomes a larger folio in the page cache, which makes later syncs slower."""
 
 
 class DiskFile(Protocol):
