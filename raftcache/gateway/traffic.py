@@ -27,7 +27,7 @@ class OperationCounter:
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         for request in requests:
-            self._metrics.grpc_operations += request.operation.write_count()
+            self._metrics.grpc_operations += request.operation.operation_count()
         self._node.submit(requests, sink)
 
 

@@ -44,13 +44,13 @@ from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.executor import LeaderExecutor
+from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin
-from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.namespace_sync import NamespaceSync
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
@@ -1212,22 +1212,22 @@ def share_lent_twice(patch: Patches) -> None:
 def move_in_two_commits(patch: Patches) -> None:
     second_halves: dict[CallBatch, Operation] = {}
 
-    def request(self: LeaderExecutor, batch: CallBatch, operation: Operation) -> None:
+    def request(self: CallExecutor, batch: CallBatch, operation: Operation) -> None:
         second_halves.pop(batch, None)
         if isinstance(operation, OptimisticCommit) and len(operation.changes) == 2:
             second_halves[batch] = replace(operation, seen=[], changes=operation.changes[1:], replies=[])
             operation = replace(operation, changes=operation.changes[:1])
         original_request(self, batch, operation)
 
-    def on_reply(self: LeaderExecutor, batch: CallBatch, reply: Reply) -> bool:
+    def on_reply(self: CallExecutor, batch: CallBatch, reply: Reply) -> bool:
         second, result = second_halves.pop(batch, None), reply.result
         if second is None or not isinstance(result, CommitResult) or not result.succeeded or result.cached_reply:
             return original_on_reply(self, batch, reply)
         original_request(self, batch, second)
         return False
 
-    original_request = patch.set(LeaderExecutor, "_request", request)
-    original_on_reply = patch.set(LeaderExecutor, "_on_reply", on_reply)
+    original_request = patch.set(CallExecutor, "_request", request)
+    original_on_reply = patch.set(CallExecutor, "_on_reply", on_reply)
 
 
 @_bug("a command whose leader did not respond is sent again as a new one", "thesis §6.3", "pop")
@@ -1254,11 +1254,11 @@ def page_write_lost(patch: Patches) -> None:
 
 @_bug("a command that pauses reads the remaining pages of a newer version", "a read without a snapshot", "hash")
 def pages_of_two_versions(patch: Patches) -> None:
-    def page(self: LeaderReader, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
+    def page(self: ReplicaReader, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
         found = self._machine.table.stored(page_key, PAGES)
         return None if found is None else found.value
 
-    patch.set(LeaderReader, "page", page)
+    patch.set(ReplicaReader, "page", page)
 
 
 @_bug("the pages of a deleted collection are never deleted", "each page has a key or is garbage", "hash")

@@ -34,14 +34,13 @@ from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
-from raftcache.gateway.redis.execution.executor import LeaderExecutor
+from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 
@@ -64,7 +63,8 @@ class RedisServer:
         self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
-        self.dispatcher: Dispatcher = Dispatcher(self.services, Tracker(self.services, self.table))
+        self._executor = CallExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
+        self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
         self._interpreter = LuaInterpreter(
@@ -108,7 +108,6 @@ class RedisServer:
         self.table.add(self.commands)
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
-        self._executor = LeaderExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
         env.rpc.serve_direct(LEADER_CALL, self._executor.on_call)
         self._waiters = WaiterRegistry(env)
         self._executor.on_written = self._waiters.on_written
@@ -152,6 +151,7 @@ class RedisServer:
 
     def _on_turn(self) -> None:
         """Does one event-loop iteration's work on the connections, blocked commands, leader calls and scripts."""
+        self.dispatcher.local_reads.turn()
         self._connections.turn()
         # Only now: the calls below serve what the connections have just scheduled, so that needs no further turn.
         self.env.scheduled = False

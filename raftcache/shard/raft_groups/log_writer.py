@@ -375,7 +375,7 @@ class LogWriter:
         for replica, ready in group:
             entries += len(ready.entries)
             for batch in replica.writes.batches_in(ready.entries):
-                commands += sum(request.operation.write_count() for request in batch)
+                commands += sum(request.operation.operation_count() for request in batch)
             size += data_bytes_of(ready.entries)
         self._observer.wrote(entries=entries, commands=commands, written_bytes=size)
 

@@ -308,19 +308,19 @@ class PendingReads:
                 self._activity.count_lookup(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:
                 request.response_budget.bytes_left -= size
-            self._count_served(stale=stale)
+            self._count_served(operation.operation_count(), stale=stale)
             self._pending.reply(request, result, self._shard, machine.applied_index, age_ms)
         return size
 
-    def _count_served(self, *, stale: bool) -> None:
-        """Counts one served read for the metrics: as stale, or by the role of this replica."""
+    def _count_served(self, count: int, *, stale: bool) -> None:
+        """Counts served reads for the metrics: as stale, or by the role of this replica."""
         counts = self._pending.read_counts
         if stale:
-            counts.stale += 1
+            counts.stale += count
         elif self._raft.role is RaftRole.LEADER:
-            counts.by_leader += 1
+            counts.by_leader += count
         else:
-            counts.by_follower += 1
+            counts.by_follower += count
 
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
         """Returns whether the read must wait for a log entry, such as one that renews a sliding TTL or makes an expiry

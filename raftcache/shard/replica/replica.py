@@ -265,21 +265,22 @@ class Replica:
         """Queues writes and linearizable reads at a leader, or linearizable reads at a follower. The next `propose` and
         `reads.start_round` take them up.
         """
-        self.requests_received += len(requests)
         self.slot_sampler.observe(requests)
         for request in requests:
             request.replica = self.replica_id
             if request.operation.writes():
+                self.requests_received += 1
                 self.writes.enqueue(request)
             else:
+                self.requests_received += request.operation.operation_count()
                 self.reads.enqueue(request)
 
     def enqueue_stale(self, reads: list[Request]) -> None:
         """Queues stale reads, which the next `serve_reads` serves from the state as it is."""
-        self.requests_received += len(reads)
         self.slot_sampler.observe(reads)
         for request in reads:
             request.replica = self.replica_id
+            self.requests_received += request.operation.operation_count()
             self.reads.enqueue_stale(request)
 
     def propose(self, now_ns: int) -> None:

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.operations import PutMany
+from raftcache.statemachine.operations import CheckUnchanged, PutMany
 
 MEAN_GAP: Final = 32
 """On average, one in this many operations is sampled."""
@@ -36,12 +36,14 @@ class SlotSampler:
         """Samples the operations of `requests`."""
         until_sample = self._until_sample
         for request in requests:
-            until_sample -= request.operation.write_count()
+            until_sample -= request.operation.operation_count()
             while until_sample <= 0:
                 operation = request.operation
                 slot = request.slot
                 if isinstance(operation, PutMany):
                     slot = slot_in(operation.namespace, operation.keys[until_sample - 1])
+                elif isinstance(operation, CheckUnchanged) and operation.next_keys:
+                    slot = slot_in(operation.namespace, operation.next_keys[until_sample - 1])
                 if slot >= 0:
                     self._current[slot] = self._current.get(slot, 0) + 1
                 self._state = self._state * _MULTIPLIER % _MODULUS

@@ -47,7 +47,7 @@ class KeySampler:
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         for request in requests:
-            self._operations += request.operation.write_count()
+            self._operations += request.operation.operation_count()
             while self._next_sample <= self._operations:
                 self._sample(request.operation)
         self._node.submit(requests, sink)
@@ -76,6 +76,8 @@ class KeySampler:
             return operation.namespace, operation.key
         if isinstance(operation, PutMany):
             return operation.namespace, operation.keys[self._next_sample - self._operations - 1]
+        if isinstance(operation, CheckUnchanged) and operation.next_keys:
+            return operation.namespace, operation.next_keys[self._next_sample - self._operations - 1]
         if isinstance(operation, (Transaction, OptimisticCommit, CheckUnchanged)) and (
             accesses := [access for access in operation.accesses() if not access.is_lock]
         ):

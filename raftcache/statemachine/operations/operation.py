@@ -126,8 +126,8 @@ class Operation:
         """Returns the most bytes of values in the result, given that no value exceeds `value_bytes_max`."""
         return 0
 
-    def write_count(self) -> int:
-        """Returns how many writes the operation counts for in statistics."""
+    def operation_count(self) -> int:
+        """Returns how many reads or writes the operation counts for in statistics."""
         return 1
 
 

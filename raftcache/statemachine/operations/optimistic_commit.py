@@ -19,7 +19,7 @@ from msgspec import Meta
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.formats import U32
+from raftcache.formats import U32, Local
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_lookup_key, check_namespace, limit_metadata
@@ -136,7 +136,7 @@ class OptimisticCommit(Operation):
         """
         return len(self.replies[0][1]) if len(self.replies) == 1 else 0
 
-    def write_count(self) -> int:
+    def operation_count(self) -> int:
         """Returns the number of transactions in the commit, and at least 1. Each counts as one write in statistics."""
         return max(1, len(self.replies))
 
@@ -177,8 +177,8 @@ class CheckUnchanged(Operation):
 
     seen: list[tuple[bytes, VersionTag]]
     namespace: U32 = DEFAULT_NAMESPACE
-    next_key: bytes = b""
-    """A key that the caller will read next, or empty. It is not compared, and only feeds the hot-key statistics."""
+    next_keys: Local[list[bytes] | None] = None
+    """One key of each read that the caller will do next. They only feed the statistics of load and hot keys."""
     key_set: KeySetTag = b""
     """A tag that detects created or removed keys, like `OptimisticCommit.key_set`. b"" skips the check."""
 
@@ -191,11 +191,13 @@ class CheckUnchanged(Operation):
         return False
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns a read access to `next_key` if it is set, and otherwise one to each key in `seen`."""
-        return _reads_of([(self.next_key, b"")] if self.next_key else self.seen, self.namespace)
+        return _reads_of(self.seen, self.namespace)
+
+    def operation_count(self) -> int:
+        return len(self.next_keys) if self.next_keys else 1
 
     def request_bytes(self) -> int:
-        return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen) + len(self.next_key)
+        return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
 
     def read(self, keys: KeyTable) -> CheckUnchangedResult:
         """Compares the version tags in `seen` with the current ones. Raises: `Corruption`, `UnsupportedVersion`."""

@@ -159,6 +159,11 @@ class RedisServers:
         server = self.by_node[node or next(each for each in self.nodes if not each.leads())]
         return Wire(self, server.connect(ClientListener(server.env.limiter, server.connect)))
 
+    def forward_all_reads(self) -> None:
+        """Makes followers send all reads to the leader, as a node without a replica does."""
+        for node in self.nodes:
+            node.forward_all_reads()
+
     def send_together(
         self,
         *pipelines: Sequence[Words],

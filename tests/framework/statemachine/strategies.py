@@ -173,7 +173,7 @@ WRITES = (
     | LEASE_WRITES
 )
 OPERATIONS: st.SearchStrategy[Operation] = (
-    WRITES | GETS | SCANS | PICKS | LEASE_READS | st.builds(CheckUnchanged, SEEN, NAMESPACES, KEYS)
+    WRITES | GETS | SCANS | PICKS | LEASE_READS | st.builds(CheckUnchanged, SEEN, NAMESPACES)
 )
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)
 

@@ -2,7 +2,7 @@
 
     the client's node                                          the leader's node
 
-    `BlockedClients` ── attempt: an ordinary leader call ────► `LeaderExecutor`
+    `BlockedClients` ── attempt: an ordinary leader call ────► `CallExecutor`
           │ nothing found     ▲ woken                                │ keys written
           ▼                   │                                      ▼
     `WaiterFeed` ─────────────┴─ waiters added and removed ──► `WaiterRegistry`

@@ -82,6 +82,7 @@ class _BlockedAttempt(SlotRequest):
         super().__init__(
             blocked.client, _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=call.command.writes
         )
+        self.needs_leader = True
         self.keys = call.keys
         self._blocked = blocked
         self._wait_hint: list[bytes] | None = None

@@ -27,7 +27,7 @@ from raftcache.gateway.redis.blocking.messages import (
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import length_of_root
 
@@ -113,7 +113,7 @@ class _ShardWaiters:
     that read keys raise `Unavailable` once the term has ended.
     """
 
-    def __init__(self, reader: LeaderReader, wake_later: Callable[[_KeyQueue], None]) -> None:
+    def __init__(self, reader: ReplicaReader, wake_later: Callable[[_KeyQueue], None]) -> None:
         """`wake_later` gets each queue whose key is being read from the disk."""
         self._wake_later = wake_later
         self.reader = reader
@@ -281,12 +281,12 @@ class WaiterRegistry:
         shard = self._shards.get(shard_id)
         if shard is not None:
             try:
-                shard.reader.check_leader()
+                shard.reader.check_replica()
             except Unavailable:
                 self._drop(shard_id)
             else:
                 return shard
-        reader = LeaderReader(self._env.node.require_engine(), shard_id, now_ns)
+        reader = ReplicaReader(self._env.node.require_engine(), shard_id, now_ns)
         shard = _ShardWaiters(reader, partial(self._wake_later, shard_id))
         self._shards[shard_id] = shard
         self._keep_ticking()
@@ -307,7 +307,7 @@ class WaiterRegistry:
         now_ns = self._env.gateway.clock.monotonic_ns()
         for shard_id, shard in list(self._shards.items()):
             try:
-                shard.reader.check_leader()
+                shard.reader.check_replica()
                 shard.sweep()
             except Unavailable:
                 self._drop(shard_id)

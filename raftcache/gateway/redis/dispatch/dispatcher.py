@@ -3,6 +3,7 @@ most once.
 
 Rules of this file:
 - The requests of one event-loop iteration are submitted to the node as one list.
+- A read stays at this node's replica if it can (`local_reads`).
 - A request's `Sender` builds each attempt and reads its reply. This module routes, numbers and retries them all alike.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
@@ -35,10 +36,12 @@ from raftcache.errors import (
     WrongShard,
 )
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
+from raftcache.gateway.redis.dispatch.local_reads import LocalReads
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
+from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
@@ -69,8 +72,9 @@ class Dispatcher(SenderContext):
     of a session. An attempt is one sending of a request. A write is in doubt if a failed attempt may have taken effect.
     """
 
-    def __init__(self, services: RedisServices, tracker: Tracker) -> None:
-        super().__init__(services, tracker)
+    def __init__(self, services: RedisServices, table: CommandTable, executor: CallExecutor) -> None:
+        super().__init__(services, Tracker(services, table))
+        self.local_reads: LocalReads = LocalReads(self, table, executor)
         env = services.env
         self._gateway = env.gateway
         self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
@@ -110,6 +114,7 @@ class Dispatcher(SenderContext):
         if self._due:
             due, self._due = self._due, []
             self._route(due)
+            self.local_reads.submit()
         for queue in list(self._nonempty_queues):
             waiting = len(queue.waiting)
             if queue.session is not None:
@@ -117,7 +122,7 @@ class Dispatcher(SenderContext):
                 self._refuse_overdue(queue)
             elif queue.waiting and not queue.opening:
                 queue.opening = True
-                deadline_ns = queue.waiting[0].begun_ns + self._timeout_ns
+                deadline_ns = self.deadline_of(queue.waiting[0])
                 opening = OpenSession(Requester(REDIS_SERVER))
                 self._begin_attempt(queue, queue.shard, Request(None, opening, SHARD_WIDE, deadline_ns, queue.shard))
             del self._nonempty_queues[queue]
@@ -180,7 +185,7 @@ class Dispatcher(SenderContext):
             else:
                 if slot_request.writes:
                     self._queue_write(slot_request, shard)
-                else:
+                elif slot_request.needs_leader or not self.local_reads.maybe_add(slot_request):
                     self._send_attempt(slot_request, slot_request.sender)
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
@@ -231,7 +236,7 @@ class Dispatcher(SenderContext):
             return
         stamp = _session_stamp(slot_request)
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
-        sender.send(self, slot_request, slot_request.begun_ns + self._timeout_ns, stamp)
+        sender.send(self, slot_request, self.deadline_of(slot_request), stamp)
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
         request.namespaces_epoch = slot_request.namespaces_epoch
@@ -326,7 +331,7 @@ class Dispatcher(SenderContext):
         elif slot_request.is_blocking():
             slot_request.begun_ns = self._gateway.clock.monotonic_ns()
             self._back_off(slot_request)
-        elif self._gateway.clock.monotonic_ns() >= slot_request.begun_ns + self._timeout_ns:
+        elif self._gateway.clock.monotonic_ns() >= self.deadline_of(slot_request):
             slot_request.owner.time_out_overflow()
             self._fail(slot_request, DeadlineExpired(error.message))
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
@@ -413,7 +418,7 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
     if isinstance(error, Contended):
-        return slot_request.in_doubt or not slot_request.is_merged()
+        return slot_request.in_doubt or len(slot_request.parts()) == 1
     if isinstance(error, (StorageFull, Overloaded)):
         return slot_request.in_doubt
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))

@@ -55,7 +55,7 @@ class _SlotPart(SlotRequest):
             joined.append(arguments[1])
             yield
         yield from clear_in_steps(self.commands)
-        self.commands, self.sender, self.unmergeable = [joined], BulkDelete(bytes(packed)), True
+        self.commands, self.sender, self.merged_max = [joined], BulkDelete(bytes(packed)), 1
         return None
 
     def succeed(self, replies: list[bytes]) -> None:
@@ -123,7 +123,7 @@ class MultiSlotRequest:
             elif is_alone:
                 self._is_divisible = not part.writes
             if watch_versions:
-                part.sender, part.unmergeable = LeaderCallSender(watch_versions), True
+                part.sender, part.merged_max, part.needs_leader = LeaderCallSender(watch_versions), 1, True
             elif part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
                 yield from part.pack_deleted_keys()
             self._queues.add(part)
@@ -188,7 +188,7 @@ class MultiSlotRequest:
             part.begun_ns = refused.begun_ns
             parts.append(part)
         self._awaited += len(parts) - 1
-        self._queues.requeue_unmerged(parts)
+        self._queues.requeue(parts, 1)
 
     def _count_part(self) -> None:
         """Notes that one more slot has replied or failed, and begins to build the replies if it was the last."""

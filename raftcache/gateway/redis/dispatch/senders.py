@@ -4,7 +4,6 @@ reply.
     FastPathSender      one command with a fast path         one operation, such as a `Put`
     GroupedPuts         plain puts of several requests       one `PutMany`
     MergedPuts          a merged request of plain puts       one `PutMany`
-    MergedReads         a merged request of fast-path reads  one operation for each
     BulkDelete          many DELs in a pinned database       one `DeleteKeys`
     LeaderCallSender    any commands                         a `LeaderCall`
 
@@ -37,7 +36,7 @@ from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
-from raftcache.shard.request import STATE_VERSION_MIN, Consistency, Reply, Request, state_version
+from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteKeys,
@@ -62,7 +61,7 @@ class FastPathSender(Sender):
         self._may_group = may_group
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        operation = _fast_path_operation(request, request.namespace)
+        operation = fast_path_operation(request, request.namespace)
         if operation is None:
             return False
         if request.writes:
@@ -77,12 +76,9 @@ class FastPathSender(Sender):
         return _plain_put(request.operation) if self._may_group else None
 
     def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
-        operation, client = request.operation, request.client
+        operation = request.operation
         assert operation is not None, "the request is not prepared"
-        consistency = Consistency.LINEARIZABLE if request.writes else client.consistency
-        if context.tracking and client in context.tracking:
-            # A stale read could return a value whose change has been reported already.
-            consistency = Consistency.LINEARIZABLE
+        consistency = context.consistency_of(request)
         built = Request(None, operation, request.routed_slot, deadline_ns, request.shard, stamp, consistency)
         context.submit(self, request, built)
 
@@ -212,65 +208,8 @@ class MergedPuts(_PutManySender):
             context.on_error(request, error)
             return
         for part in self._parts:
-            part.operation = _fast_path_operation(part, request.namespace)
+            part.operation = fast_path_operation(part, request.namespace)
         request.continue_in_doubt_as(self._parts)
-
-
-class MergedReads(Sender):
-    """Sends one client's consecutive reads, the `parts`, concurrently on the fast path, so that a follower can serve
-    them. All are repeated as a leader call if a read fails, or if they ran out of order.
-    """
-
-    def __init__(self, parts: list[SlotRequest]) -> None:
-        self._parts = parts
-        self._tokens: list[object] = []
-        """The `Request.token` that identifies the reply of each read in flight, in the order of the parts."""
-        self._replies: dict[object, Reply] = {}
-
-    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        for part in self._parts:
-            operation = _part_operation(part, request.namespace)
-            if operation is None:
-                return False
-            part.operation = operation
-        return True
-
-    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
-        for part in self._parts:
-            assert part.operation is not None, "the request is not prepared"
-            built = Request(None, part.operation, request.routed_slot, deadline_ns, request.shard, ordered=True)
-            built.pipelined = bool(self._tokens)
-            context.submit(self, request, built)
-            self._tokens.append(built.token)
-
-    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
-        self._replies[reply.token] = reply
-        if len(self._replies) < len(self._parts):
-            return
-        results = self._results_in_order()
-        # The tokens refer to this sender, and the cycle would be left to the garbage collector.
-        self._tokens.clear()
-        self._replies.clear()
-        if results is None:
-            fall_back(request)
-            context.send(request)
-        else:
-            context.succeed(
-                request, [_fast_path_reply(context, part, results[at]) for at, part in enumerate(self._parts)]
-            )
-
-    def _results_in_order(self) -> list[GetResult] | None:
-        """Returns the result of each read, or None if a read has failed or saw an older state than the one before."""
-        results: list[GetResult] = []
-        previous = STATE_VERSION_MIN
-        for token in self._tokens:
-            reply = self._replies[token]
-            result = reply.result
-            if not isinstance(result, GetResult) or (version := state_version(reply)) < previous:
-                return None
-            results.append(result)
-            previous = version
-        return results
 
 
 class BulkDelete(Sender):
@@ -315,8 +254,14 @@ class LeaderCallSender(Sender):
         return True
 
     def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+        context.call_leader(request, self.build_call(context, request, deadline_ns, stamp))
+
+    def build_call(
+        self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None
+    ) -> LeaderCall:
+        """Returns the leader call for one attempt of `request`."""
         client = request.client
-        call = LeaderCall(
+        return LeaderCall(
             request.shard,
             request.routed_slot,
             request.namespace,
@@ -331,7 +276,6 @@ class LeaderCallSender(Sender):
             client.access.script_rights,
             deadline_ns=deadline_ns,
         )
-        context.call_leader(request, call)
 
     def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
         """Completes `request` with the leader's encoded `LeaderResult`, and publishes its scripts' messages."""
@@ -359,7 +303,7 @@ class LeaderCallSender(Sender):
 
 _FAST_PATH_SENDER: Final[Sender] = FastPathSender(may_group=True)
 _UNGROUPED_SENDER: Final[Sender] = FastPathSender(may_group=False)
-LEADER_CALL_SENDER: Final[Sender] = LeaderCallSender([])
+LEADER_CALL_SENDER: Final[LeaderCallSender] = LeaderCallSender([])
 
 
 def use_fast_path(request: SlotRequest, fast_path: FastPath | None) -> None:
@@ -381,7 +325,7 @@ def error_in(reply: Reply) -> RaftCacheError:
     return error
 
 
-def _fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
+def fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
     """Returns the fast-path operation for `request` in `namespace`, or None if it has none. Raises: `CommandError`."""
     fast_path = request.fast_path
     operation = None if fast_path is None else fast_path.operation(request.commands[0])
@@ -395,7 +339,7 @@ def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
     gets None too, so that the leader reports its error.
     """
     try:
-        return _fast_path_operation(part, namespace)
+        return fast_path_operation(part, namespace)
     except CommandError:
         return None
 

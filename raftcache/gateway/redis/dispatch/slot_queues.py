@@ -19,12 +19,11 @@ from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
-from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts, MergedReads
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.limits import command_memory, commands_memory
 from raftcache.ids import Slot
-from raftcache.shard.request import Consistency
 
 IN_FLIGHT_MAX: Final = 128
 """The maximum number of commands, and of slot requests, that one connection has in flight. With replies of 1 MiB each,
@@ -40,14 +39,12 @@ class _MergedRequest(SlotRequest):
     def __init__(self, queues: "SlotQueues", parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
         writes = any(part.writes for part in parts)
-        sender = LEADER_CALL_SENDER
-        if parts[0].fast_path is not None:
-            sender = MergedPuts(parts) if writes else MergedReads(parts)
+        sender = MergedPuts(parts) if writes and parts[0].fast_path is not None else LEADER_CALL_SENDER
         super().__init__(parts[0].client, queues, parts[0].slot, commands, sender, writes=writes)
         self._parts = parts
 
-    def is_merged(self) -> bool:
-        return True
+    def parts(self) -> list[SlotRequest]:
+        return self._parts
 
     def succeed(self, replies: list[bytes]) -> None:
         at = 0
@@ -60,7 +57,7 @@ class _MergedRequest(SlotRequest):
         requeued to run one by one.
         """
         if error.definite and not isinstance(error, DeadlineExpired):
-            self.owner.requeue_unmerged(self._parts)
+            self.owner.requeue(self._parts, 1)
             return
         for part in self._parts:
             part.fail(error if part.writes else DeadlineExpired(error.message))
@@ -94,17 +91,13 @@ class SlotQueues(RequestOwner):
     def add(self, request: SlotRequest) -> None:
         """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
         if request.slot in self._busy or (self._holding and request.slot == WHOLE_DATABASE):
-            # A merged request would go to the leader, but a stale read may be served by a local replica.
-            request.unmergeable = request.unmergeable or (
-                request.client.consistency is Consistency.STALE and not request.writes
-            )
             self._waiting.setdefault(request.slot, deque()).append(request)
         else:
             self._start(request)
 
-    def requeue_unmerged(self, requests: list[SlotRequest]) -> None:
+    def requeue(self, requests: list[SlotRequest], merged_max: int) -> None:
         for request in reversed(requests):
-            request.unmergeable = True
+            request.merged_max = merged_max
             self._waiting.setdefault(request.slot, deque()).appendleft(request)
 
     def time_out_overflow(self) -> None:
@@ -126,11 +119,11 @@ class SlotQueues(RequestOwner):
         if waiting is None:
             return
         parts = [waiting.popleft()]
-        if waiting and not parts[0].unmergeable:
-            size = _merged_bytes(parts[0])
-            while waiting and not waiting[0].unmergeable:
-                size += _merged_bytes(waiting[0])
-                if size > MERGED_BYTES_MAX:
+        if waiting:
+            size, merged_max = _merged_bytes(parts[0]), parts[0].merged_max
+            while waiting:
+                size, merged_max = size + _merged_bytes(waiting[0]), min(merged_max, waiting[0].merged_max)
+                if size > MERGED_BYTES_MAX or len(parts) >= merged_max:
                     break
                 parts.append(waiting.popleft())
         if not waiting:

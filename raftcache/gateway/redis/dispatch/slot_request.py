@@ -5,6 +5,9 @@ A slot request holds commands of one client on one slot that take effect togethe
 `SlotQueues`, and the `Dispatcher` then sends it by its `Sender`.
 """
 
+from typing import Final
+
+from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import FastPath
@@ -15,8 +18,11 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import Reply, Request
+from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
+
+MERGED_MAX: Final = 1024
+"""The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
 
 
 class GatewaySession:
@@ -64,8 +70,8 @@ class RequestOwner:
         """Notes that the request in flight for `slot` has succeeded or failed."""
         raise NotImplementedError
 
-    def requeue_unmerged(self, requests: list["SlotRequest"]) -> None:
-        """Puts the parts of a merged request at the head of their slot's queue, to be sent one by one."""
+    def requeue(self, requests: list["SlotRequest"], merged_max: int) -> None:
+        """Puts parts of a merged request at the head of their slot's queue, to be sent `merged_max` at a time."""
         raise NotImplementedError
 
     def time_out_overflow(self) -> None:
@@ -108,8 +114,12 @@ class SlotRequest:
         """The keys if the request is a single command, and otherwise None. They serve to route the request again if its
         database changes between pinned and sharded. That works only if they still share a slot.
         """
-        self.unmergeable = False
-        """Whether the request must be sent by itself, and not merged with other requests for its slot."""
+        self.merged_max = MERGED_MAX
+        """The most parts of a merged request that includes this one. With 1 it is sent by itself."""
+        self.needs_leader = False
+        """Whether the request must go to the leader even if it only reads."""
+        self.is_counted = False
+        """Whether `LocalReads` has counted the request for the statistics of load and hot keys."""
         self.timed_out = False
         """Whether the request must fail unsent, because another request of its client has timed out."""
 
@@ -153,12 +163,12 @@ class SlotRequest:
             part.session, part.sequence, part.size = session, self.sequence + position, 0
             part.shard, part.namespaces_epoch = self.shard, self.namespaces_epoch
             part.small_reply, part.in_doubt = self.small_reply, True
-        self.owner.requeue_unmerged(parts)
+        self.owner.requeue(parts, 1)
         self.owner.on_finished(self.slot)
 
-    def is_merged(self) -> bool:
-        """Returns whether the request was merged from several requests. If it is refused, they run one by one."""
-        return False
+    def parts(self) -> list["SlotRequest"]:
+        """Returns the requests from which this one was merged, or else only itself."""
+        return [self]
 
     def is_blocking(self) -> bool:
         """Returns whether the request runs a blocking command such as BLPOP. Such a request is retried only while an
@@ -236,6 +246,17 @@ class SenderContext:
         self.tracker: Tracker = tracker
         self.tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
+
+    def deadline_of(self, slot_request: SlotRequest) -> int:
+        """Returns the monotonic time at which a routed request times out."""
+        return slot_request.begun_ns + self.env.settings.deadline_ms * NS_PER_MS
+
+    def consistency_of(self, slot_request: SlotRequest) -> Consistency:
+        """Returns how fresh the state must be that a request sees."""
+        # A stale read could give a tracking client a value whose change has been reported already.
+        if slot_request.writes or (self.tracking and slot_request.client in self.tracking):
+            return Consistency.LINEARIZABLE
+        return slot_request.client.consistency
 
     def send(self, slot_request: SlotRequest) -> None:
         """Queues a request. Its `succeed` or `fail` is called in a later event-loop iteration, by the deadline."""

@@ -22,7 +22,7 @@ from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.replies import error_text
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply
 from raftcache.statemachine.operations import (
     CheckUnchanged,
@@ -75,7 +75,9 @@ class CallBatch:
         self.view: BatchView | None = None
         """The slot's keys with the uncommitted writes of the finished calls applied, or None before the calls run."""
         self.has_read_index = False
-        """Whether the leader's state is known to hold every write that was acknowledged before the calls arrived."""
+        """Whether the replica's state is known to hold every write that was acknowledged before the calls arrived."""
+        self.read_index: ReadIndex | None = None
+        """The read index that a read-only call has brought along, with which it also runs at a follower."""
         self.conflicts = 0
         """The number of times that the calls had to run again, because another write changed keys that they had read. A
         read-only run without a read index does not count, since it may just have read stale data.
@@ -101,7 +103,7 @@ class CallBatch:
             while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
                 calls.append(queue.popleft())
 
-    def begin(self, reader: LeaderReader, now_ns: int) -> BatchView:
+    def begin(self, reader: ReplicaReader, now_ns: int) -> BatchView:
         """Starts a run of the batch's calls. Returns a new view for them, which reads keys through `reader`."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
         self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS

@@ -10,7 +10,7 @@ from typing import Any, Final
 from raftcache.errors import CollectionChanged, NotCached
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.collections.pager import PageSource
 from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.operations import KeyEntry
@@ -23,7 +23,7 @@ PRELOAD_BYTES_MAX: Final = 1 << 20
 class CollectionPages(PageSource):
     """Reads the stored pages of one version of a collection, and counts their cost in a leader call's `CostMeter`."""
 
-    def __init__(self, reader: LeaderReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
+    def __init__(self, reader: ReplicaReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
         """`stored` is the key's entry as `reader` has returned it, or None for a new collection."""
         self.stored = stored
         self._reader = reader

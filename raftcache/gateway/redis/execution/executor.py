@@ -48,14 +48,15 @@ from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, suspend
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
+from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply, Request
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations import (
@@ -81,8 +82,8 @@ It covers the time for one log entry, a full batch and the default `redis.script
 """
 
 
-class LeaderExecutor:
-    """Runs the leader calls for the shards that this node leads.
+class CallExecutor:
+    """Runs the leader calls for the shards that this node leads, and the long reads of its own clients.
 
     A *batch* is a group of calls of one slot that commit together. A *conflict* occurs if another write changes a key
     that the batch has read. The batch then runs again with a *latch*, which delays such writes.
@@ -119,14 +120,19 @@ class LeaderExecutor:
 
     def on_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         """Accepts an encoded `LeaderCall`. `done` later gets the encoded `LeaderResult`, or an error."""
+        self.start(decode_leader_call(message, self._gateway.clock.monotonic_ns()), done)
+
+    def start(self, call: LeaderCall, done: OnResponse[bytes], read_index: ReadIndex | None = None) -> None:
+        """Starts a call. With `read_index`, a read-only one runs at a follower too, unless it proves to need the leader."""
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            done(Overloaded("requests in flight have reached their memory limit at the leader"))
+            done(Overloaded("requests in flight have reached their memory limit at the replica"))
             return
-        call = decode_leader_call(message, gateway.clock.monotonic_ns())
         run = RunningCall(gateway, call, done)
         if call.stamp is None:
-            self._make_due(CallBatch(call, deque([run]), holds_slot=False))
+            batch = CallBatch(call, deque([run]), holds_slot=False)
+            batch.read_index, batch.has_read_index = read_index, read_index is not None
+            self._make_due(batch)
         else:
             self._enqueue(run)
 
@@ -179,7 +185,8 @@ class LeaderExecutor:
         """Queues the batch's commit or read, `operation`, for the local replica. The request gets the earliest deadline
         and the oldest namespace epoch among the batch's calls.
         """
-        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, local_only=True, latch=batch.latch)
+        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, latch=batch.latch)
+        request.local_only = operation.writes() or batch.read_index is None
         for run in batch.calls():
             request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
             request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
@@ -212,11 +219,13 @@ class LeaderExecutor:
         if not (batch.writes or batch.has_read_index):
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
-            self._request(batch, CheckUnchanged([], batch.namespace, keys[0] if keys else b""))
+            self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
             return
         if view is None:
             now_ns = self._gateway.clock.monotonic_ns()
-            view = batch.begin(LeaderReader(self._node.require_engine(), batch.shard, now_ns), now_ns)
+            view = batch.begin(
+                ReplicaReader(self._node.require_engine(), batch.shard, now_ns, batch.read_index), now_ns
+            )
         while batch.unfinished:
             run = batch.unfinished[0]
             try:
@@ -248,7 +257,7 @@ class LeaderExecutor:
         if operation is None:
             self._succeed(batch)
             return
-        view.reader.check_leader()
+        view.reader.check_replica()
         if isinstance(operation, OptimisticCommit):
             operation.check(self._gateway.limits)
         self._request(batch, operation)
@@ -352,7 +361,8 @@ class LeaderExecutor:
         """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`."""
         run.request_keys(self._table, shared.reader)
         if len(run.replies) + 1 < len(run.call.commands):
-            reader = LeaderReader(self._node.require_engine(), run.call.shard, self._gateway.clock.monotonic_ns())
+            engine, now_ns = self._node.require_engine(), self._gateway.clock.monotonic_ns()
+            reader = ReplicaReader(engine, run.call.shard, now_ns, shared.reader.read_index)
             run.try_later_commands(self._table, reader, self._budget)
 
     def _suspend(self, batch: CallBatch, shared: BatchView, run: RunningCall, view: SlotView) -> None:
@@ -389,7 +399,7 @@ class LeaderExecutor:
                 batch.finished[0].response = result.cached_reply
             if view is not None and not batch.is_committing:
                 # Only the history of a leader proves that a key under WATCH has stayed absent.
-                view.reader.check_leader()
+                view.reader.check_replica()
             self._succeed(batch)
             return False
         assert view is not None, "a commit without conditions has had a conflict"

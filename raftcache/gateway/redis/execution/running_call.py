@@ -16,7 +16,7 @@ from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.time_budget import TimeBudget
@@ -79,14 +79,14 @@ class RunningCall:
             self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
         return view
 
-    def request_keys(self, table: CommandTable, reader: LeaderReader) -> None:
+    def request_keys(self, table: CommandTable, reader: ReplicaReader) -> None:
         """Requests the pages of the next keys that the commands name. Raises: `Unavailable`."""
         unrequested = self._unrequested_keys = self._unrequested_keys or _keys_of(table, self.call)
         missing = [key for key in self._requested_keys if not reader.request(key, self.call.namespace)]
         later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))
         self._requested_keys = missing + [key for key in later if not reader.request(key, self.call.namespace)]
 
-    def try_later_commands(self, table: CommandTable, reader: LeaderReader, budget: TimeBudget) -> None:
+    def try_later_commands(self, table: CommandTable, reader: ReplicaReader, budget: TimeBudget) -> None:
         """Has the next commands request their first pages of collections, by running one step of each on a view that
         is then dropped. `reader` must not wait for pages.
         """

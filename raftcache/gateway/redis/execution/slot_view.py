@@ -3,7 +3,7 @@ atomically, and a batch is a series of calls that commit together.
 
     `SlotView`       the writes of the call that is running
     `BatchView`      the writes of the batch's earlier calls, and the keys that they have read
-    `LeaderReader`   the leader's state machine
+    `ReplicaReader`  the replica's state machine
 
 Rules of this file:
 - A key is read from the state machine when a command first looks at it, and only once in a batch.
@@ -26,7 +26,7 @@ from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
 from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
@@ -108,7 +108,7 @@ class BatchView:
     stay in memory; `seen` and `changes` describe their net effect for the Raft log.
     """
 
-    def __init__(self, reader: LeaderReader, calls: list[LeaderCall]) -> None:
+    def __init__(self, reader: ReplicaReader, calls: list[LeaderCall]) -> None:
         self.reader = reader
         self.slot: Slot = calls[0].slot
         self.namespace = calls[0].namespace
@@ -205,10 +205,6 @@ class SlotView:
         self.random = batch.reader.random
         self.lookahead = batch.lookahead
         self.slot = batch.slot
-        self.now_ms = batch.reader.time_of_day_ms
-        """The Unix time in milliseconds, by the wall clocks of a majority of the shard's voters. It does not advance
-        while the commands run.
-        """
         self.messages: list[bytes] = []
         """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
         self.hits = 0
@@ -245,6 +241,11 @@ class SlotView:
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
         """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
+
+    @property
+    def now_ms(self) -> int:
+        """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
+        return self._batch.reader.time_of_day_ms()
 
     def watch_version(self, key: bytes) -> bytes | int:
         """Returns the version of `key` that WATCH records and EXEC compares: its version tag, or the shard's revision

@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from raftcache.errors import NotCached, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.node import Node
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.server.http.console.text import abbreviated, leading_part, printable
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -159,12 +159,12 @@ class KeyReader:
                 break
         return ValuePreview(summary, offset + len(elements), elements=elements)
 
-    def _scan(self, shard: ShardId, scan: Scan) -> tuple[LeaderReader, ScanResult]:
+    def _scan(self, shard: ShardId, scan: Scan) -> tuple[ReplicaReader, ScanResult]:
         """Runs `scan` on the local replica of `shard`. Returns the reader that ran it, and the result.
 
         Raises: `Unavailable` if the node does not lead the shard or is in the middle of applying a command.
         """
-        reader = LeaderReader(self._node.require_engine(), shard, self._node.clock.monotonic_ns())
+        reader = ReplicaReader(self._node.require_engine(), shard, self._node.clock.monotonic_ns())
         found, _ = reader.list_keys(scan, hide_due=True)
         assert isinstance(found, ScanResult), type(found)
         if not reader.is_snapshot:

@@ -129,5 +129,5 @@ class Restore(Operation):
             [KEY_OVERHEAD_BYTES + len(saved.key) + len(saved.value) for saved in self.keys]
         )
 
-    def write_count(self) -> int:
+    def operation_count(self) -> int:
         return len(self.keys)

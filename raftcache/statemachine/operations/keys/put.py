@@ -135,5 +135,5 @@ class PutMany(Operation):
         size = sum(map(len, self.keys)) + sum(map(len, self.values))
         return REQUEST_OVERHEAD_BYTES + PUT_OVERHEAD_BYTES * len(self.keys) + size
 
-    def write_count(self) -> int:
+    def operation_count(self) -> int:
         return len(self.keys)

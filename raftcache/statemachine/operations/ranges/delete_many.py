@@ -59,5 +59,5 @@ class DeleteMany(Operation):
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
 
-    def write_count(self) -> int:
+    def operation_count(self) -> int:
         return len(self.keys)

@@ -11,7 +11,7 @@ from raftcache.gateway.redis.dispatch import senders
 from raftcache.gateway.redis.dispatch.multi_slot import PIECE_OVERHEAD_BYTES
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.ids import Slot
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency, Request
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
 from raftcache.statemachine.machine import StateMachine
@@ -122,7 +122,7 @@ def test_no_read_sees_a_part_of_the_keys() -> None:
         namespace, slot = place_of_keys(leader)
         scan = Scan(b"", None, namespace=namespace)
         asked.append(servers.nodes.ask(leader, scan, consistency=Consistency.STALE, shard=SHARD, run=False))
-        reader = LeaderReader(leader.engine, SHARD, leader.clock.monotonic_ns())
+        reader = ReplicaReader(leader.engine, SHARD, leader.clock.monotonic_ns())
         assert reader.get(KEYS[-1], namespace, slot) is not None
         assert not reader.is_snapshot
 

@@ -114,31 +114,6 @@ def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, wri
     assert (session.next_sequence, 0) == (session.first_unacked, session.in_flight_bytes)
 
 
-@pytest.mark.parametrize("reordered", [False, True])
-def test_a_pipeline_of_reads_needs_the_leader_only_if_they_are_served_out_of_order(reordered: bool) -> None:
-    """The first read is served after a write that the second has not seen, so neither result may be used."""
-    servers, calls, late = RedisServers(kind="pinned"), [], []
-    wire = servers.connect()
-    wire.call("SET k old")
-    dispatcher = wire.connection.client.slot_queues._dispatcher
-    gateway = dispatcher._gateway
-
-    def submit(requests: list[Request], sink: ReplySink) -> None:
-        late.append((requests[:1], sink))
-        gateway.node.submit(requests[1:], sink)
-
-    if reordered:
-        dispatcher._gateway = replace(gateway, node=SimpleNamespace(submit=submit))
-    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and bool(calls.append(call))
-    wire.send("GET k", "GET k")
-    servers.nodes.run()
-    dispatcher._gateway = gateway
-    servers.connect().call("SET k new")
-    for requests, sink in late:
-        gateway.node.submit(requests, sink)
-    assert ([b"new" if reordered else b"old"] * 2, int(reordered)) == (wire.replies(2), len(calls))
-
-
 def pinned_slot_of(wire: Wire) -> int:
     return pinned_slot(wire.connection.client.env.gateway.routes.namespace("redis-0"))
 

@@ -3,11 +3,7 @@
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.dispatch.senders import MergedReads
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
-from raftcache.ids import Index, Revision, ShardId
-from raftcache.shard.request import Reply
-from raftcache.statemachine.operations import GetResult
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers
 
 
@@ -130,13 +126,3 @@ def test_bad_input_ends_the_connection_after_the_replies_before_it(data: bytes) 
     wire.connection.data_received(data)
     *replies, error = wire.replies(3)
     assert ([b"OK", b"a b"], "ERR Protocol error", True) == (replies, error.partition(":")[0], wire.closed)
-
-
-@pytest.mark.parametrize(("indexes", "is_in_order"), [((3, 4, 5), True), ((3, 5, 4), False)])
-def test_merged_reads_of_one_revision_are_ordered_by_index(indexes: tuple[int, ...], is_in_order: bool) -> None:
-    """An entry can make a key expire without a new revision."""
-    sender = MergedReads([])
-    for token, index in enumerate(indexes):
-        sender._tokens.append(token)
-        sender._replies[token] = Reply(token, GetResult(Revision(1), None), ShardId(1), Index(index))
-    assert is_in_order == (sender._results_in_order() is not None)

@@ -12,7 +12,7 @@ from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.ids import Slot
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.ttl import TtlKind
@@ -63,9 +63,9 @@ def test_a_script_runs_once_however_many_keys_it_has_not_declared(
 ) -> None:
     """Each absent key is read from the state once."""
     source = "local n = 0 for i = 1, 100 do n = n + redis.call('exists', KEYS[1] .. i) end return n"
-    wire, get, found = servers.connect(), LeaderReader.get, []
+    wire, get, found = servers.connect(), ReplicaReader.get, []
     wire.call("MSET {q} 1 {q}7 1 {q}99 1")
-    monkeypatch.setattr(LeaderReader, "get", lambda *arguments: found.append(get(*arguments)) or found[-1])
+    monkeypatch.setattr(ReplicaReader, "get", lambda *arguments: found.append(get(*arguments)) or found[-1])
     assert (2, 98) == (wire.call(script(source, "{q}")), found.count(None))
 
 
@@ -250,6 +250,7 @@ def test_the_hot_keys_count_each_script_of_a_batch_and_calls_that_only_read(serv
     executor = servers.by_node[servers.nodes.lead()]._executor
     sampler = KeySampler(executor._gateway.node, random.Random(1))
     executor._gateway = replace(executor._gateway, node=sampler)
+    servers.forward_all_reads()
     servers.together(*[[INCR]] * 5, *[["STRLEN read"]] * 3)
     assert {b"n": 5, b"read": 3} == {key: count for (_, key), count in sampler.end_window()[1].items()}
 

@@ -104,9 +104,9 @@ def test_a_reply_over_several_slots_is_limited() -> None:
 
 
 def test_large_calls_leave_memory_for_small_ones() -> None:
-    """While others hold half of the leader's limit, only a large call is refused."""
+    """While others hold half of the node's limit, only a large call is refused."""
     wire = small_limits()
-    unfinished = wire.servers.by_node[wire.servers.nodes.lead()].env.gateway.in_flight
+    unfinished = wire.connection.client.env.gateway.in_flight
     unfinished.bytes += 110_000
     assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
     assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)

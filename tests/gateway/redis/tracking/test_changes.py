@@ -70,6 +70,7 @@ def test_an_invalidation_follows_the_reply_of_a_read_in_flight() -> None:
     nodes, receiver = servers.nodes, CachingWire(servers.connect())
     direct = CachingWire(servers.connect())
     redirecting = CachingWire(servers.connect(), f"REDIRECT {receiver.call('CLIENT ID')}")
+    servers.forward_all_reads()
     nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
     for each in (direct, redirecting):
         each.wire.send("STRLEN k")

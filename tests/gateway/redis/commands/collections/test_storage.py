@@ -8,7 +8,7 @@ import pytest
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import WrongType
-from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.node.status import _replica_status
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
@@ -140,7 +140,7 @@ def test_a_reader_gets_no_page_of_a_later_version(servers: RedisServers, change:
     wire, leader = servers.connect(), servers.nodes.lead()
     fill(wire, b"h", 20)
     namespace = servers.by_node[leader].services.databases.existing()[0].number
-    reader = LeaderReader(leader.engine, SHARD, leader.clock.monotonic_ns())
+    reader = ReplicaReader(leader.engine, SHARD, leader.clock.monotonic_ns())
     owner = reader.get(b"h", namespace, slot_in(namespace, b"h"))
     (page_key,) = leader.replica().machine.first_keys(PAGES, 1)
     wire.call("SET other 1")

@@ -1,28 +1,30 @@
-"""Reads the keys of a shard that this node leads straight from its state machine, for a protocol server that computes
-writes from them.
+"""Lets a protocol server read keys straight from the state machine of a replica on this node.
 
-Such a read waits for no other node, and proves nothing: this node may have been deposed without knowing it. Before a client
-learns of the result, the caller must do one of these:
+Such a read waits for no other node, and proves nothing: even a leader may have been deposed without knowing it. Before a
+client learns of the result, the caller must do one of these:
 
 - Commit on the condition that the keys are unchanged (`OptimisticCommit`).
 - Compare them by a linearizable read (`CheckUnchanged`).
-- Have a read index from before the first read, and find that `LeaderReader.is_snapshot` holds.
+- Have a read index from before the first read, and find that `ReplicaReader.is_snapshot` holds.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raftcache.errors import Corruption, InvalidRequest, NotCached, Unavailable, UnsupportedVersion, error_from_reason
-from raftcache.ids import ShardId, Slot
+from raftcache.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
+from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import (
     Failure,
     Get,
     GetResult,
     KeyEntry,
+    KeyOperation,
     ListKeys,
     ListKeysResult,
     Operation,
@@ -35,35 +37,55 @@ from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.storage.state.engine import StateLost
 
 
-class LeaderReader:
-    """Reads the keys of a shard that this node leads. All reads happen in one term, and check expiry against the same
-    time. The shard may apply entries between the reads. Each read may raise `NotCached`, unless `wait_for_pages` is set.
+@dataclass(slots=True)
+class ReadIndex:
+    """What the reply to a read tells about the other reads that arrived before it was requested."""
+
+    index: Index
+    """Any state from this applied index on is fresh enough."""
+    shard_time_ms: int
+    """The leader's shard time, or 0 if it has sent none."""
+    namespaces_epoch: int
+    is_stale: bool
+
+
+class ReplicaReader:
+    """Reads the keys of one replica, and checks expiry against one time. The shard may apply entries between the reads.
+
+    Each read raises `Unavailable` if `check_replica` does or the state is damaged. It may raise `NotCached`, unless
+    `wait_for_pages` is set.
     """
 
-    def __init__(self, engine: Engine, shard: ShardId, now_ns: int) -> None:
-        """Creates a reader that checks expiry as of the monotonic time `now_ns`.
-
-        Raises: `Unavailable` unless the replica leads, and has synchronized its shard time with its voters. Such a
-        leader has also applied all entries of earlier terms.
+    def __init__(self, engine: Engine, shard: ShardId, now_ns: int, read_index: ReadIndex | None = None) -> None:
+        """Raises `Unavailable` unless the replica has applied `read_index`, and knows the time if keys expire. Without
+        `read_index` it must lead and have synchronized its shard time, and has then applied all entries of earlier terms.
         """
         replica = engine.local(shard)
         machine = None if replica is None else replica.machine
-        if replica is None or machine is None or not replica.is_clock_synced:
+        if replica is None or machine is None or (read_index is None and not replica.is_clock_synced):
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
+        self.read_index = read_index
+        self._is_stale = read_index is not None and read_index.is_stale
+        self._namespaces_epoch = ANY_EPOCH if read_index is None else read_index.namespaces_epoch
+        self._shard_time_ms = replica.clock.now_ms(now_ns)
+        if read_index is not None:
+            knows_time = replica.is_clock_synced or self._is_stale
+            if not knows_time:
+                self._shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
+            if machine.applied_index < read_index.index or (machine.expiring and not knows_time):
+                raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
         self._engine = engine
         self.wait_for_pages: Callable[[], None] | None = None
         """Called by a read that has requested pages. The read is tried again when it returns."""
         self._replica = replica
         self._machine = machine
         self._term = replica.raft.term
-        self._shard_time_ms = replica.clock.now_ms(now_ns)
-        self.time_of_day_ms: int = replica.clock.time_of_day(now_ns)[0]
-        """The time of the reads by the wall clocks of a majority of the shard's voters, in milliseconds since 1970."""
+        self._time_of_day_ms = replica.clock.time_of_day(now_ns)[0] if replica.is_clock_synced else 0
         self.revision: int = machine.revision
         """The shard's revision before the first read."""
         self.is_snapshot = True
-        """Whether all reads so far saw the same applied state. It also becomes False if a read treats a key as expired
-        before the log has reached the key's expiry time.
+        """Whether all reads so far saw the same applied state, and none needs a log entry to make an expiry final or to
+        renew a sliding TTL.
         """
         self._index = -1
         """The applied index at the last read, or -1 before the first."""
@@ -78,39 +100,56 @@ class LeaderReader:
         self._work_before_read = 0
         self.random = engine.random
 
-    def check_leader(self) -> None:
-        """Raises `Unavailable` unless the replica still runs here, and leads in the same term with the same state."""
+    def check_replica(self) -> None:
+        """Raises `Unavailable` unless the replica still runs here with the same state. Without a read index, it must
+        also still lead in the same term.
+        """
         replica = self._replica
         if (
-            not replica.is_leader
-            or replica.raft.term != self._term
+            replica.stopped
+            or (self.read_index is None and not (replica.is_leader and replica.raft.term == self._term))
+            or (replica.raft.log.write_stalled and not (replica.is_leader or self._is_stale))
             or replica.machine is not self._machine
             or self._engine.pending.closed
             or self._engine.local(replica.shard) is not replica
         ):
-            raise Unavailable(f"node {self._engine.registry.node} no longer leads shard {replica.shard}")
+            raise Unavailable(f"node {self._engine.registry.node} no longer serves shard {replica.shard}")
+
+    def time_of_day_ms(self) -> int:
+        """Returns the Unix time of the reads by the clocks of a majority of voters. Raises: `Unavailable` at a follower."""
+        if not self._time_of_day_ms:
+            raise Unavailable(f"only the leader of shard {self._replica.shard} knows the time of day")
+        return self._time_of_day_ms
 
     def get(self, key: bytes, namespace: int, slot: Slot) -> KeyEntry | None:
-        """Returns the entry of `key`, which lies in `slot`, or None if the key is absent or due to expire. The read
-        counts for eviction, but does not renew a sliding TTL.
+        """Returns the entry of a key of any type, or None if it is absent or due to expire. It counts for eviction."""
+        return self.read_key(Get(key, namespace, any_type=True), slot).entry
 
-        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `WrongShard`; `NamespaceNotFound`.
-        """
-        result = self._read(Get(key, namespace, any_type=True), slot, self._shard_time_ms)
+    def read_key(self, operation: KeyOperation, slot: Slot) -> GetResult:
+        """Returns the result of a `Get` or `TimeToLive`. Raises: `WrongShard`, `NamespaceNotFound`, `WrongType`."""
+        result = self._read(operation, slot, self._shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        if self._has_advanced() or self._machine.read_hid_expired_key:
+        entry, is_stale = result.entry, self._is_stale
+        if entry is not None:
+            needs_entry = entry.sliding_ms > 0 and type(operation) is Get and (is_stale or needs_renewal(entry))
+        else:
+            self._check_complete()
+            needs_entry = self._machine.read_hid_expired_key and not is_stale
+        if self._has_advanced() or needs_entry:
             self.is_snapshot = False
-        return result.entry
+        return result
+
+    def _check_complete(self) -> None:
+        if self._is_stale and self._replica.staleness.caught_up_ns is None:
+            raise Unavailable(f"this node cannot tell yet whether it is missing keys of shard {self._replica.shard}")
 
     def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
         """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The
         read is not recorded as a use of the key, and no reply to a client may depend on it.
-
-        Raises: `Unavailable` if the replica no longer leads or its state is damaged.
         """
         table = self._machine.table
         while True:
-            self.check_leader()
+            self.check_replica()
             table.records.nonblocking = True
             try:
                 return table.stored(key, namespace)
@@ -128,8 +167,8 @@ class LeaderReader:
         return self._machine.table.records.is_cold()
 
     def request(self, key: bytes, namespace: int) -> bool:
-        """Requests the pages of `key`, and returns whether they are cached. Raises: `Unavailable`, as `peek` does."""
-        self.check_leader()
+        """Requests the pages of `key`, and returns whether they are cached."""
+        self.check_replica()
         try:
             return self._machine.table.records.request(record_keys_of([key], namespace)[0])
         except StateLost as error:
@@ -142,8 +181,7 @@ class LeaderReader:
         Returns None if the collection's key has been written or removed since, because its pages may then belong to
         another version.
 
-        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is
-        lost.
+        Raises: `InvalidRequest` if the page is lost.
         """
         page = self.peek(page_key, PAGES)
         # The key is checked last, because the shard may apply entries while either read waits for the disk.
@@ -181,7 +219,7 @@ class LeaderReader:
         A key whose TTL has run out is still listed until the log has advanced the shard time to its expiry. `hide_due`
         leaves such keys out, but the page must then not be used for a linearizable reply.
 
-        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
+        Raises: `NamespaceNotFound`.
         """
         result = self._read(operation, SHARD_WIDE, self._shard_time_ms if hide_due else 0)
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
@@ -192,9 +230,10 @@ class LeaderReader:
     def key_set_tag(self, namespace: int) -> bytes:
         """Returns a tag that changes whenever a key is created in a pinned namespace or removed from it.
 
-        Raises: `Unavailable` if the replica no longer leads; `NamespaceNotFound`.
+        Raises: `NamespaceNotFound`.
         """
-        self.check_leader()
+        self.check_replica()
+        self._check_complete()
         namespaces = self._machine.namespaces
         if refusal := namespaces.refusal(namespace):
             raise error_from_reason(refusal.reason, refusal.message, definite=True)
@@ -203,9 +242,7 @@ class LeaderReader:
         return namespaces.key_set_tag_of(namespace)
 
     def is_stored(self, key: bytes, namespace: int) -> bool:
-        """Returns whether the shard has a record of `key`, even an expired one. Raises: `Unavailable` if the replica no
-        longer leads or its state is damaged.
-        """
+        """Returns whether the shard has a record of `key`, even an expired one."""
         entry = self.peek(key, namespace)
         if self._has_advanced():
             self.is_snapshot = False
@@ -220,10 +257,10 @@ class LeaderReader:
     def _read(self, operation: Operation, slot: Slot, now_ms: int) -> Result:
         """Returns the result of `StateMachine.read`, and raises its `Failure` as an error."""
         while True:
-            self.check_leader()
+            self.check_replica()
             self._work_before_read = self._machine.table.work_bytes
             try:
-                result = self._machine.read(operation, slot, now_ms, ANY_EPOCH, True)
+                result = self._machine.read(operation, slot, now_ms, self._namespaces_epoch, True)
             except NotCached:
                 if self.wait_for_pages is None:
                     raise

@@ -1,0 +1,230 @@
+"""Runs read-only commands at this node's replica, whether that leads or follows.
+
+    reads of one turn ─► one read index ─► run at once ─┬─► replies
+                                                        ├─ long, or a script ─► `CallExecutor`, at this replica
+                                                        └─ needs a log entry or the leader's clock ─► the leader
+
+Rules of this file:
+- A read joins only a read index that is requested after it has arrived.
+- The leader may respond in this replica's place, so `ReplicaReader` checks that the read index is applied here.
+- Each part of a merged request sees one state. If only the first parts can be served, the others return to their queue.
+- Without a replica that keeps up, a read goes to the leader as a write does, by its request's `Sender`.
+"""
+
+from collections import deque
+from functools import partial
+from typing import Final
+
+from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
+from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
+from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
+from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
+from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX
+from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
+from raftcache.time_budget import WorkBudget
+
+STEPS_MAX: Final = 64
+"""A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
+
+
+class _TooLong(Exception):
+    """The commands need more than one turn."""
+
+
+class _ReadGroup(Sender):
+    """The reads of one shard and namespace that share the request for a read index."""
+
+    def __init__(self, ready: deque[tuple[SlotRequest, ReadIndex, int]], request: Request) -> None:
+        self.reads: list[SlotRequest] = []
+        self.keys: list[bytes] = []
+        self.request = request
+        self._ready = ready
+
+    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
+        sent = self.request
+        sent.token = None  # The cycle would be left to the garbage collector.
+        is_stale = sent.consistency is Consistency.STALE
+        read_index = ReadIndex(reply.index, sent.shard_time_ms, sent.namespaces_epoch, is_stale)
+        for read in self.reads:
+            if isinstance(reply.result, CheckUnchangedResult):
+                self._ready.append((read, read_index, 0))
+            else:
+                context.on_error(read, error_in(reply))
+
+
+class LocalReads:
+    """Serves the read-only requests of all connections from this node's replicas."""
+
+    def __init__(self, context: SenderContext, table: CommandTable, executor: CallExecutor) -> None:
+        self._context = context
+        self._env = env = context.env
+        self._table = table
+        self._executor = executor
+        self._budget = WorkBudget(env.gateway.clock, TURN_BYTES_MAX, env.settings.turn_ns)
+        self._groups: dict[tuple[int, int, bool], _ReadGroup] = {}
+        """The groups that have not been submitted, by shard, namespace and whether their reads are stale."""
+        self._ready: deque[tuple[SlotRequest, ReadIndex, int]] = deque()
+        """The reads that have their read index, each with the number of times that it has waited for the disk."""
+        self._reader: ReplicaReader | None = None
+        self._view: SlotView | None = None
+        """Consecutive reads of a turn share `_reader`, and within a slot this view, which decodes a collection once."""
+
+    def maybe_add(self, read: SlotRequest) -> bool:
+        """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""
+        consistency, deadline_ns = self._context.consistency_of(read), self._context.deadline_of(read)
+        name = read.shard, read.namespace, consistency is Consistency.STALE
+        group = self._groups.get(name)
+        if group is None:
+            if not self._env.node.require_engine().router.reads_locally(read.shard, consistency):
+                return False
+            check = CheckUnchanged([], read.namespace)
+            request = Request(None, check, read.routed_slot, deadline_ns, read.shard, None, consistency)
+            group = self._groups[name] = _ReadGroup(self._ready, request)
+            check.next_keys = group.keys
+        group.reads.append(read)
+        group.request.deadline_ns = min(group.request.deadline_ns, deadline_ns)
+        for part in read.parts():
+            if not part.is_counted and (keys := self._keys_of(part)):
+                part.is_counted = True
+                group.keys.append(keys[0])
+        return True
+
+    def _keys_of(self, part: SlotRequest) -> list[bytes]:
+        """Returns the keys of the first command of `part`."""
+        return part.keys or self._table.find(part.commands[0]).keys(part.commands[0])
+
+    def submit(self) -> None:
+        """Requests the read indexes for the reads that were added since the last call."""
+        for group in self._groups.values():
+            self._context.submit(group, group.reads[0], group.request)
+        self._groups.clear()
+
+    def turn(self) -> None:
+        """Serves the reads that have their read index, until the turn's time or bytes are spent."""
+        self._budget.restart()
+        while self._ready and not self._budget.spent():
+            read, read_index, restarts = self._ready.popleft()
+            self._serve(read, read_index, restarts)
+        self._drop_reader()
+        if self._ready:
+            self._env.loop.call_soon(self._env.schedule)
+
+    def _serve(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
+        """Serves as many parts of `read` as it can at once. If that is none, it passes the read on."""
+        parts, served = read.parts(), 0
+        try:
+            reader = self._reader
+            if reader is None or reader.read_index is not read_index:
+                self._drop_reader()
+                engine, now_ns = self._env.node.require_engine(), self._env.gateway.clock.monotonic_ns()
+                reader = self._reader = ReplicaReader(engine, read.shard, now_ns, read_index)
+            self._budget.charge(1)
+            try:
+                while served < len(parts) and not (served and self._budget.spent()):
+                    parts[served].succeed(self._run(reader, read, parts[served]))
+                    served += 1
+            except NotCached:
+                for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
+                    for key in self._keys_of(part)[:1]:
+                        reader.request(key, read.namespace)
+                raise
+        except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
+            if not isinstance(error, (RaftCacheError, _TooLong)):
+                self._env.limiter.on_bug(error)
+            self._drop_reader()
+            if not served:
+                self._pass_on(read, read_index, restarts, error)
+                return
+        if served < len(parts):
+            read.owner.requeue(parts[served:], len(parts))
+        read.owner.on_finished(read.slot)
+
+    def _run(self, reader: ReplicaReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
+        """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `_TooLong`."""
+        client, fast_path, operation = read.client, part.fast_path, fast_path_operation(part, read.namespace)
+        is_tracking = bool(self._context.tracking) and client in self._context.tracking
+        if fast_path is not None and operation is not None:
+            result = reader.read_key(operation, read.routed_slot)
+            replies = [encode(fast_path.reply(operation, result), client.protocol)]
+            self._budget.charge(len(replies[0]))
+            hits, misses, ttl_ms = (0, 1, 0) if result.entry is None else (1, 0, result.entry.ttl_ms)
+        else:
+            view = self._view
+            # A view reports the TTL of a key only to its first reader.
+            if view is None or view.slot != read.routed_slot or is_tracking:
+                view = self._new_view(reader, read)
+            view.call.commands, view.protocol, view.hits, view.misses = part.commands, client.protocol, 0, 0
+            replies = [self._run_command(view, position) for position in range(len(part.commands))]
+            hits, misses, ttl_ms = view.hits, view.misses, view.ttl_ms
+        if not reader.is_snapshot:
+            raise NotLeader("the read must wait for a log entry")
+        self._env.stats.count_lookups(read.namespace, hits=hits, misses=misses)
+        if is_tracking and ttl_ms:
+            self._context.tracker.on_ttl_read(client, part.commands, ttl_ms)
+        return replies
+
+    def _run_command(self, view: SlotView, position: int) -> bytes:
+        commands, view.position = view.call.commands, position
+        is_on_keys = self._table.find(commands[position]).needs is RequiredRight.KEYS
+        if not is_on_keys or len(commands) > AT_ONCE_MAX or (position and self._budget.spent()):
+            raise _TooLong
+        reply = self._table.run(view, commands[position])
+        if isinstance(reply, SteppedReply):
+            steps = reply.steps
+            try:
+                for _ in range(STEPS_MAX):
+                    next(steps)
+                    if self._budget.spent():
+                        break
+                raise _TooLong
+            except StopIteration as end:
+                reply = end.value
+            except CommandError as error:
+                reply = error
+        data = view.meter.encode(reply, view.protocol, kept=True)
+        self._budget.charge(len(data))
+        return data
+
+    def _new_view(self, reader: ReplicaReader, read: SlotRequest) -> SlotView:
+        gateway, call = self._env.gateway, LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
+        if self._view is not None:
+            self._view.meter.close()
+        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(gateway, 0), gateway.limits)
+        return view
+
+    def _drop_reader(self) -> None:
+        if self._view is not None:
+            self._view.meter.close()
+        self._reader = self._view = None
+
+    def _pass_on(self, read: SlotRequest, read_index: ReadIndex, restarts: int, error: Exception) -> None:
+        """Continues a read that `error` has stopped: after the disk has responded, in the executor, or at the leader."""
+        deadline_ns = self._context.deadline_of(read)
+        if isinstance(error, NotCached) and read.parts()[0].fast_path is not None and restarts < RESTARTS_MAX:
+            self._env.node.env.prefetcher.wait(partial(self._on_loaded, read, read_index, restarts + 1), deadline_ns)
+        elif isinstance(error, (NotLeader, Unavailable)):
+            self._on_response(read, error)
+        else:
+            call = LEADER_CALL_SENDER.build_call(self._context, read, deadline_ns, None)
+            self._executor.start(call, partial(self._on_response, read), read_index)
+
+    def _on_loaded(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
+        self._ready.append((read, read_index, restarts))
+        self._env.schedule()
+
+    def _on_response(self, read: SlotRequest, response: bytes | RaftCacheError) -> None:
+        if isinstance(response, bytes):
+            LEADER_CALL_SENDER.on_response(self._context, read, response)
+        elif isinstance(response, (NotLeader, Unavailable)):
+            read.needs_leader = True
+            self._context.send(read)
+        else:
+            self._context.on_error(read, response)

@@ -1,0 +1,190 @@
+"""Read-only commands run at the replica of the client's node, and are still linearizable."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from raftcache.config.settings import RedisSection
+from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.shard.routing.hot_keys import KeySampler
+from raftcache.shard.rpc.messages import FORWARD
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations import Put
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire, Words, opened, script
+from tests.framework.nodes.cluster import InProcessNode
+
+FIELDS = " ".join(f"f{number}" for number in range(600))
+READS: list[list[Words]] = [
+    ["GET k", "TTL k", "EXISTS k none", "STRLEN k", "GET h", "HGET k f", "GETRANGE k x y"],
+    ["HGET h f", "HGETALL h", "TYPE h", "MEMORY USAGE h", "LRANGE l 0 -1", "SORT_RO l", "XREAD STREAMS none 0"],
+    ["MGET k h none", f"MGET {FIELDS}", f"HMGET h {FIELDS}"],
+    ["MULTI", "HLEN h", "HGET h f", "EXEC"],
+    ["WATCH k", "UNWATCH"],
+    [script("return redis.call('hget', KEYS[1], 'f')", "h", command="EVAL_RO")],
+]
+
+
+def at_follower(**options: object) -> tuple[RedisServers, InProcessNode, Wire]:
+    """Returns a cluster with a few keys, a follower, and a client of it."""
+    servers = RedisServers(**options)
+    follower = next(node for node in servers.nodes if not node.leads())
+    wire = servers.connect(follower)
+    wire.pipeline("SET k v", "HSET h f old", "RPUSH l 2 1")
+    return servers, follower, wire
+
+
+def requests_to_leader(servers: RedisServers) -> list[object]:
+    """Returns a list that collects the commands and operations that nodes send to each other from now on."""
+    calls: list[object] = []
+    servers.nodes.hold_calls = lambda call: (
+        call.kind in (LEADER_CALL.number, FORWARD.number) and bool(calls.append(call))
+    )
+    return calls
+
+
+def run_alone(node: InProcessNode) -> None:
+    """Runs one node until it waits for messages."""
+    while node.scheduler.step():
+        pass
+
+
+@pytest.mark.slow
+@BOTH_KINDS
+@pytest.mark.parametrize("turn_us", [0, 10_000])
+def test_a_follower_replies_as_the_leader_does_and_sends_it_no_command(kind: str, turn_us: int) -> None:
+    """That includes errors, long reads and scripts, also if the time budget ends after every step."""
+    servers, _, wire = at_follower(kind=kind, settings=RedisSection(turn_us=turn_us))
+    calls = requests_to_leader(servers)
+    replies = [wire.pipeline(*commands) for commands in READS]
+    assert ([], 0) == (calls, wire.connection.client.env.gateway.in_flight.bytes)
+    servers.forward_all_reads()
+    assert [wire.pipeline(*commands) for commands in READS] == replies
+    assert calls
+
+
+@BOTH_KINDS
+def test_the_reads_of_a_turn_share_one_request_and_each_counts(kind: str) -> None:
+    """Hot keys, the load of the replica and of its slots, and hits and misses see every read."""
+    servers, follower, _ = at_follower(kind=kind)
+    server, replica, counts = servers.by_node[follower], follower.replica(), follower.engine.pending.read_counts
+    sampler = KeySampler(server.env.gateway.node, random.Random(1))
+    server.dispatcher._gateway = replace(server.env.gateway, node=sampler)
+    received, served = replica.requests_received, counts.by_follower
+    for _ in range(60):
+        servers.connect(follower).send("GET k", "HGET h f", "GET none")
+    run_alone(follower)
+    assert 1 == len(follower.engine.pending)
+    servers.nodes.run()
+    assert {b"k": 60, b"h": 60, b"none": 60} == {key: count for (_, key), count in sampler.end_window()[1].items()}
+    assert (180, 180) == (replica.requests_received - received, counts.by_follower - served)
+    assert (120, 60) == (server.env.stats.hits, server.env.stats.misses)
+    assert (kind == "sharded") == bool({slot_of(b"h"), slot_of(b"none")} & set(replica.slot_sampler.samples()))
+
+
+def test_a_read_joins_no_read_index_that_was_requested_before_it() -> None:
+    """The response for the first read is on its way while a write is acknowledged and a second read arrives."""
+    servers, follower, first = at_follower()
+    nodes, leader, second = servers.nodes, servers.nodes.lead(), servers.connect(follower)
+    servers.tick()
+    first.send("HGET h f")
+    run_alone(follower)
+    nodes.deliver_mail()
+    run_alone(leader)
+    delayed = list(nodes.mail)
+    nodes.mail.clear()
+    nodes.cut(leader, follower)
+    assert 0 == servers.connect(leader).call("HSET h f new")
+    nodes.heal()
+    second.send("HGET h f")
+    run_alone(follower)
+    nodes.mail.extendleft(delayed)
+    assert [b"old", b"new"] == first.replies(1) + second.replies(1)
+
+
+def test_a_follower_that_has_not_applied_the_read_index_does_not_serve() -> None:
+    """It gets no entries, and so the leader responds to its request in its place."""
+    servers, follower, wire = at_follower()
+    servers.tick()
+    follower.take = lambda *_: None
+    assert 0 == servers.connect(servers.nodes.lead()).call("HSET h f new")
+    assert (b"new", 1) == (wire.call("HGET h f"), follower.engine.pending.read_counts.redirected)
+
+
+@pytest.mark.parametrize("read", ["GET k", "HGET h f", f"HMGET h f {FIELDS}"], ids=lambda read: read[:5])
+def test_expiry_follows_the_leaders_clock_and_is_logged_before_it_is_seen(read: str) -> None:
+    """The follower's clock does not matter, and no later leader can bring the key back."""
+    servers, follower, wire = at_follower()
+    wire.pipeline("PEXPIRE k 50", "PEXPIRE h 50")
+    leader, alive, calls = servers.nodes.lead(), wire.call(read), requests_to_leader(servers)
+    follower.clock.advance_ns(60_000_000)
+    assert (alive, []) == (wire.call(read), calls)
+    wire.pipeline("PEXPIRE k 50", "PEXPIRE h 50")
+    logged_ms = leader.replica().machine.clock_ms
+    leader.clock.advance_ns(60_000_000)
+    assert alive != wire.call(read)
+    assert leader.replica().machine.clock_ms >= logged_ms + 50
+
+
+@pytest.mark.parametrize(("read", "renews"), [("GET s", True), ("STRLEN s", True), ("EXISTS s", False)])
+def test_a_read_at_a_follower_renews_a_sliding_ttl(read: str, renews: bool) -> None:
+    """Only the leader can log the renewal."""
+    servers, follower, wire = at_follower()
+    namespace = servers.by_node[follower].services.databases.number_of("redis-0")
+    put = Put(b"s", b"v", ttl_ms=1000, ttl_kind=TtlKind.SLIDING, namespace=namespace)
+    servers.nodes.ask(follower, put)
+    servers.nodes.run()
+    servers.nodes.tick(5)
+    assert wire.call(read)
+    assert (1000 if renews else 500) == wire.call("PTTL s")
+
+
+def test_the_time_of_day_is_the_leaders() -> None:
+    """A follower has not compared its clock with the others."""
+    servers, _, wire = at_follower()
+    wire.call("EXPIREAT k 1800000000")
+    assert [b"v", 1_800_000_000, b"old"] == wire.pipeline("GET k", "EXPIRETIME k", "HGET h f")
+    now = script("return redis.call('time')[1]", "k", command="EVAL_RO")
+    assert servers.connect(servers.nodes.lead()).call(now) == wire.call(now)
+
+
+def test_clients_that_share_a_view_keep_their_protocols() -> None:
+    """One speaks RESP2 and one RESP3."""
+    servers, follower, old = at_follower()
+    new = servers.connect(follower)
+    new.call("HELLO 3")
+    for wire in (old, new):
+        wire.send("HGETALL h")
+    assert [[b"f", b"old"], {b"f": b"old"}] == old.replies(1) + new.replies(1)
+
+
+@pytest.mark.slow
+def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
+    """A pipeline of large values is served in parts, in order, and each read counts once."""
+    servers, follower, wire = at_follower(kind="pinned")
+    value, stats = bytes(1 << 20), servers.by_node[follower].env.stats
+    wire.call([b"SET", b"large", value])
+    received, most = follower.replica().requests_received, 0
+    wire.send(*["GET large"] * 40, "GET k")
+    for _ in range(1000):
+        before = stats.hits
+        for node in servers.nodes:
+            node.scheduler.step()
+        servers.nodes.deliver_mail()
+        most = max(most, stats.hits - before)
+    assert (TURN_BYTES_MAX // len(value), [value] * 40 + [b"v"]) == (most, wire.replies(41))
+    assert follower.replica().requests_received - received <= 41 + 40 // most
+
+
+def test_after_readonly_a_replica_serves_collections_without_its_leader() -> None:
+    """The reply is stale."""
+    servers, follower, _ = at_follower()
+    (wire,) = opened(servers, follower)
+    assert [b"old", b"OK"] == wire.pipeline("HGET h f", "READONLY")
+    servers.nodes.isolate(follower)
+    servers.connect(servers.nodes.lead()).call("HSET h f new")
+    assert [b"old", b"v", None] == wire.pipeline("HGET h f", "GET k", "GET none")
+    follower.replica().staleness.caught_up_ns = None
+    assert (b"v", "TRYAGAIN") == (wire.call("GET k"), wire.call("GET none")[:8])
