@@ -432,6 +432,12 @@ class CollectionChanged(Overloaded):
     case = "COLLECTION_CHANGED"
 
 
+class KeysBusy(Overloaded):
+    """Redis commands read a key that a commit in flight changes. The leader runs them again after it."""
+
+    case = "KEYS_BUSY"
+
+
 class NotCached(Overloaded):
     """A read needs pages that are not in the page cache, and has requested them. The node runs it again."""
 

@@ -359,6 +359,11 @@ class InProcessNode:
         found = self.engine.local(shard) if self.server is not None and self.server.engine is not None else None
         return found is not None and found.is_leader
 
+    def run_alone(self) -> None:
+        """Runs the node until it waits for messages or for time to pass."""
+        while self.scheduler.step():
+            pass
+
     def forward_all_reads(self) -> None:
         """Makes the node's followers accept no linearizable reads from now on, so that the node forwards them."""
         for replica in self.engine.replicas.values():

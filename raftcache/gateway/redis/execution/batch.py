@@ -7,6 +7,8 @@ Rules of this file:
 - Its calls run one after the other, and each sees the writes of those before it. So no response is valid before the
   whole batch is committed or confirmed.
 - A batch is bounded by its calls, its memory and its time. The calls that do not fit return to the head of the queue.
+- A batch may run while earlier ones of its slot commit. Their keys are *busy* for the whole run. A call that reads a
+  busy key is held back until that commit has ended. After a second time it is *exclusive*: its batch overlaps no other.
 - A retried call is alone in its batch and always commits, because only the log knows whether an earlier attempt did,
   and with which replies.
 """
@@ -56,18 +58,22 @@ class CallBatch:
     """Leader calls on one slot and namespace that commit together. A call that cannot write is a batch by itself."""
 
     def __init__(self, first: LeaderCall, queue: deque[RunningCall], *, holds_slot: bool = True) -> None:
-        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is the oldest of them."""
+        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is one of them."""
         self.shard = first.shard
         self.slot = first.slot
         self.namespace = first.namespace
-        self.writes = first.stamp is not None
-        """Whether the Redis commands in this batch may write."""
         self.holds_slot = holds_slot
         """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call
         until its first conflict.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
+        self.earlier: list[CallBatch] = []
+        """The batches of the slot that were committing when this one began, for as long as it runs."""
+        self.busy_keys: set[bytes] | None = None
+        """The keys that later batches must not read, or None while no later one may begin."""
+        self.held: deque[RunningCall] = deque()
+        """The calls that wait for this batch to end. After that, it is `queue` itself."""
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
         self.finished: list[RunningCall] = []
@@ -101,13 +107,23 @@ class CallBatch:
         calls.append(queue.popleft())
         if not calls[0].alone:
             while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
+                if self.earlier and queue[0].is_exclusive:
+                    break
                 calls.append(queue.popleft())
 
     def begin(self, reader: ReplicaReader, now_ns: int) -> BatchView:
         """Starts a run of the batch's calls. Returns a new view for them, which reads keys through `reader`."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
+        view.busy_keys = [each.busy_keys for each in self.earlier if each.busy_keys]
         self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS
         return view
+
+    def hold_call(self, view: BatchView) -> None:
+        """Makes the running call begin again when the earlier batch whose keys it needs has ended."""
+        run = self.unfinished.popleft()
+        run.reset()
+        run.is_exclusive, run.was_held = run.was_held, True
+        next(each for each in self.earlier if each.busy_keys is view.awaited_keys).held.append(run)
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
         """Returns whether the batch should commit now, because it has reached its limit on memory, keys or time. It is

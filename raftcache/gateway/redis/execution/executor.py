@@ -6,8 +6,8 @@ run atomically, under optimistic concurrency control.
     a call that only reads ─► read index ─────────┴──────────────────── conflict ◄──────────────────┘
 
 Rules of this file:
-- A slot has one writing batch at a time in each namespace, so its calls never conflict with each other. The calls that
-  arrive meanwhile are the next batch. Safety rests on the commit alone.
+- A slot has one running batch at a time in each namespace. The calls that arrive meanwhile are the next batch, which
+  runs while that one commits, but reads none of its keys. Safety rests on the commit alone.
 - A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict it joins the
   slot's queue, so that it ends although others keep changing its keys.
 - Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs
@@ -35,6 +35,7 @@ from raftcache.errors import (
     Contended,
     DeadlineExpired,
     InvalidRequest,
+    KeysBusy,
     NamespaceNotFound,
     NotCached,
     NotLeader,
@@ -72,6 +73,8 @@ CONFLICTS_MAX: Final = 4
 """A batch of leader calls fails after this many conflicts, so that the slot's next calls can run. In a conflict,
 another write changes a key that the batch has read.
 """
+BATCHES_PER_SLOT_MAX: Final = 16
+"""The most batches of one slot in progress. A call then waits for at most about a sixteenth of a commit."""
 TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
@@ -109,10 +112,8 @@ class CallExecutor:
         self._on_bug = on_bug
         self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
-        self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
-        """The calls that wait to join a batch, by shard, slot and namespace. A slot's queue exists, even if empty, for
-        as long as a batch of that slot is in progress.
-        """
+        self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
+        """The batches in progress by shard, slot and namespace, oldest first. Those of one list share their queue."""
         self._due: list[CallBatch] = []
         self._requests: list[Request] = []
         self._turn_bytes = 0
@@ -137,13 +138,23 @@ class CallExecutor:
             self._enqueue(run)
 
     def _enqueue(self, run: RunningCall) -> None:
-        """Adds a call to the queue of its slot, and starts a batch if the slot has none."""
+        """Adds a call to the queue of its slot."""
         call = run.call
-        queue = self._queues.get((call.shard, call.slot, call.namespace))
-        if queue is None:
-            queue = self._queues[call.shard, call.slot, call.namespace] = deque()
-            self._make_due(CallBatch(call, queue))
+        batches = self._batches.setdefault((call.shard, call.slot, call.namespace), [])
+        queue = batches[0].queue if batches else deque()
         queue.append(run)
+        self._maybe_start_batch(batches, queue)
+
+    def _maybe_start_batch(self, batches: list[CallBatch], queue: deque[RunningCall]) -> None:
+        """Starts the next batch of a slot, if calls wait and the `batches` in progress allow it."""
+        if queue and not (batches and (batches[-1].busy_keys is None or queue[0].is_exclusive)):
+            if len(batches) < BATCHES_PER_SLOT_MAX:
+                batches.append(CallBatch(queue[0].call, queue))
+                self._make_due(batches[-1])
+
+    def _batches_of_slot(self, batch: CallBatch) -> list[CallBatch]:
+        """Returns the batches that share the queue of `batch`, including itself."""
+        return self._batches[batch.shard, batch.slot, batch.namespace] if batch.holds_slot else [batch]
 
     def turn(self) -> None:
         """Advances the batches that are due, for as long as this event-loop iteration has time."""
@@ -215,8 +226,12 @@ class CallExecutor:
         """
         view = batch.view
         if view is None and not batch.unfinished:
+            batch.earlier = self._batches_of_slot(batch)[:-1]
+            if batch.earlier and batch.queue[0].is_exclusive:
+                self._end(batch)
+                return
             batch.take_calls()
-        if not (batch.writes or batch.has_read_index):
+        if view is None and batch.unfinished[0].call.stamp is None and not batch.has_read_index:
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
             self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
@@ -233,6 +248,8 @@ class CallExecutor:
                     return
             except Mispredicted:
                 run.reset()
+            except KeysBusy:
+                batch.hold_call(view)
             except NotCached:
                 self._restart_later(batch, view, run)
                 if not batch.holds_slot:
@@ -261,6 +278,10 @@ class CallExecutor:
         if isinstance(operation, OptimisticCommit):
             operation.check(self._gateway.limits)
         self._request(batch, operation)
+        batch.earlier = []
+        if batch.latch is None and not any(run.is_exclusive for run in batch.finished):
+            batch.busy_keys = set(view.changed if batch.is_committing else view.stored)
+            self._maybe_start_batch(self._batches_of_slot(batch), batch.queue)
 
     def _run_call(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:
         """Continues `run`, the first unfinished call of `batch`. Returns True when it has finished or was left for the
@@ -274,6 +295,8 @@ class CallExecutor:
         call, now_ns = run.call, self._gateway.clock.monotonic_ns()
         if now_ns >= call.deadline_ns:
             raise DeadlineExpired(f"the deadline passed before the commands had run at the leader of slot {call.slot}")
+        if run.view is None and shared.busy_keys:
+            run.check_keys(self._table, shared)
         view = run.view or run.begin(shared)
         shared.reader.wait_for_pages = partial(self._suspend, batch, shared, run, view) if view.may_suspend else None
         if run.has_next_command() and batch.is_full(shared, now_ns):
@@ -405,14 +428,28 @@ class CallExecutor:
         assert view is not None, "a commit without conditions has had a conflict"
         if not (was_fresh or batch.is_committing):
             # The comparison has brought a read index, so the next run needs no further one.
-            batch.discard_run()
-            return True
+            return self._prepare_rerun(batch)
         self._on_conflict(batch, set(view.stored))
+        return False
+
+    def _prepare_rerun(self, batch: CallBatch) -> bool:
+        """Discards the run of `batch`, and returns whether it may run again. If the slot has other batches, it ends
+        instead, and its calls wait for those.
+        """
+        batch.discard_run()
+        if len(self._batches_of_slot(batch)) == 1:
+            batch.earlier, batch.busy_keys = [], None
+            return True
+        for run in reversed(batch.unfinished):
+            run.is_exclusive = True
+            batch.held.appendleft(run)
+        self._end(batch)
         return False
 
     def _on_conflict(self, batch: CallBatch, keys: set[bytes]) -> None:
         """Makes `batch` run again after a conflict on one of `keys`. Raises: `Contended` after too many conflicts."""
-        batch.discard_run()
+        if not self._prepare_rerun(batch):
+            return
         if not batch.holds_slot:
             self._enqueue(batch.unfinished.popleft())
             return
@@ -459,10 +496,13 @@ class CallExecutor:
         self._end(batch)
 
     def _end(self, batch: CallBatch) -> None:
-        """Releases the batch's latch, and starts the next batch of its slot if calls are waiting."""
+        """Releases the batch's latch and the calls that it has held back, and starts the next batch of its slot."""
         if batch.latch is not None:
             batch.latch.deadline_ns = 0
-        if batch.queue:
-            self._make_due(CallBatch(batch.queue[0].call, batch.queue))
-        elif batch.holds_slot:
-            del self._queues[batch.shard, batch.slot, batch.namespace]
+        batches = self._batches_of_slot(batch)
+        batches.remove(batch)
+        batch.queue.extendleft(reversed(batch.held))
+        batch.held = batch.queue
+        self._maybe_start_batch(batches, batch.queue)
+        if batch.holds_slot and not batches:
+            del self._batches[batch.shard, batch.slot, batch.namespace]

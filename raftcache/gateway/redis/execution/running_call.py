@@ -37,6 +37,9 @@ class RunningCall:
         self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
+        self.was_held = False
+        """Whether the call has had to wait for a busy key (see `batch`)."""
+        self.is_exclusive = False
         self.view: SlotView | None = None
         """The view on which the commands are running, or None before and after a run."""
         self.replies: list[bytes] = []
@@ -78,6 +81,11 @@ class RunningCall:
             }
             self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
         return view
+
+    def check_keys(self, table: CommandTable, batch: BatchView) -> None:
+        """Raises `KeysBusy` for the first keys that the commands name, which saves a run that would end there."""
+        for key in islice(_keys_of(table, self.call), LOOKUPS_AT_ONCE):
+            batch.check_not_busy(key)
 
     def request_keys(self, table: CommandTable, reader: ReplicaReader) -> None:
         """Requests the pages of the next keys that the commands name. Raises: `Unavailable`."""

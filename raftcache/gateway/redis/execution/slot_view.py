@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import KeysBusy
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
@@ -130,6 +131,10 @@ class BatchView:
         listed keys, it holds just the part of the tag that detects created keys.
         """
         self._whole_key_set = b""
+        self.busy_keys: list[set[bytes]] = []
+        """The keys of each earlier batch that was committing when this one began."""
+        self.awaited_keys: set[bytes] | None = None
+        """The item of `busy_keys` that has last raised `KeysBusy`."""
         self.grows = False
         """Whether the batch may add data. If not, it can commit even on a full disk. It is valid only after `changes`.
         """
@@ -140,10 +145,18 @@ class BatchView:
         """
         return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
 
+    def check_not_busy(self, key: bytes | None) -> None:
+        """Raises `KeysBusy` if an earlier batch may change `key`, or with None, any key."""
+        for keys in reversed(self.busy_keys):
+            if key is None or key in keys:
+                self.awaited_keys = keys
+                raise KeysBusy("the command reads a key that an earlier commit is changing")
+
     def require_key_set(self, *, with_count: bool) -> int:
         """Makes the commit fail if a key is created in the pinned namespace meanwhile. With `with_count`, a removed key
         makes it fail too. Returns the namespace's number of stored keys, as of the first call of this method.
         """
+        self.check_not_busy(None)
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
@@ -308,6 +321,7 @@ class SlotView:
         if key in batch.stored:
             return batch.stored[key]
         if key not in self._stored:
+            batch.check_not_busy(key)
             peeked = key in batch.peeked
             self._stored[key] = batch.peeked.pop(key) if peeked else batch.reader.get(key, batch.namespace, batch.slot)
         return self._stored[key]

@@ -45,12 +45,6 @@ def requests_to_leader(servers: RedisServers) -> list[object]:
     return calls
 
 
-def run_alone(node: InProcessNode) -> None:
-    """Runs one node until it waits for messages."""
-    while node.scheduler.step():
-        pass
-
-
 @pytest.mark.slow
 @BOTH_KINDS
 @pytest.mark.parametrize("turn_us", [0, 10_000])
@@ -75,7 +69,7 @@ def test_the_reads_of_a_turn_share_one_request_and_each_counts(kind: str) -> Non
     received, served = replica.requests_received, counts.by_follower
     for _ in range(60):
         servers.connect(follower).send("GET k", "HGET h f", "GET none")
-    run_alone(follower)
+    follower.run_alone()
     assert 1 == len(follower.engine.pending)
     servers.nodes.run()
     assert {b"k": 60, b"h": 60, b"none": 60} == {key: count for (_, key), count in sampler.end_window()[1].items()}
@@ -90,16 +84,16 @@ def test_a_read_joins_no_read_index_that_was_requested_before_it() -> None:
     nodes, leader, second = servers.nodes, servers.nodes.lead(), servers.connect(follower)
     servers.tick()
     first.send("HGET h f")
-    run_alone(follower)
+    follower.run_alone()
     nodes.deliver_mail()
-    run_alone(leader)
+    leader.run_alone()
     delayed = list(nodes.mail)
     nodes.mail.clear()
     nodes.cut(leader, follower)
     assert 0 == servers.connect(leader).call("HSET h f new")
     nodes.heal()
     second.send("HGET h f")
-    run_alone(follower)
+    follower.run_alone()
     nodes.mail.extendleft(delayed)
     assert [b"old", b"new"] == first.replies(1) + second.replies(1)
 
