@@ -26,7 +26,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, SMALL_CALL_BYTES, ClientListener
 from raftcache.gateway.redis.backpressure import RECEIVING_BYTES, InputPermits
-from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
@@ -221,10 +221,9 @@ class RedisConnection(ClientSocket):
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
         waits = self._waits_for_permit(now_ns)
-        try:
-            starved = not waits and self._start_commands(now_ns)
-        finally:
-            client.slot_queues.release()
+        client.resume_waiting()
+        starved = not waits and self._start_commands(now_ns)
+        client.resume_waiting()
         releases = bool(client.withheld) and client.access.is_current()
         if releases:
             client.release_withheld()
@@ -233,7 +232,11 @@ class RedisConnection(ClientSocket):
             gone = transport.is_closing()
         replies = client.take_replies(now_ns)
         self._turn_requested = False
-        if releases or client.has_reply():
+        # The commands that the next turn parses join the same request.
+        has_more = not (starved or waits) and self._writable and client.is_ready()
+        if not has_more:
+            client.slot_queues.release(is_backed_up=client.reply_bytes > PIPELINE_BYTES_MAX or not self._writable)
+        if has_more or releases or client.has_reply():
             self.request_turn()
         if gone and starved:
             client.stop_tracking()
@@ -246,8 +249,6 @@ class RedisConnection(ClientSocket):
         if replies and not gone and not self._closed_ns:
             transport.write(replies)
             self._env.stats.output_bytes += len(replies)
-        if not (starved or waits) and self._writable and client.is_ready():
-            self.request_turn()
         reading = starved or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
         if self._wants_permit:
             reading = not waits and self._keep_permit(now_ns, starved=starved, has_replied=bool(replies))

@@ -180,6 +180,15 @@ def test_a_database_is_created_only_for_a_user_with_a_right_in_it(servers: Secur
     assert ("bob", "redis.create_database", "ok") == servers.audited("change")[-1]
 
 
+def test_a_script_does_not_get_the_rights_of_a_later_one_in_another_database(servers: SecuredServers) -> None:
+    """The later one is checked when it is queued, which must not happen before the first has been sent."""
+    roles = prefix_role(b"m:"), prefix_role(b"", namespace="redis-1"), Role(privileges=(Privilege.SCRIPTS,))
+    wire, steal = servers.signed_in("bob", *roles), script("return redis.call('get', 'o:{t}secret')", "m:{t}")
+    servers.signed_in("root").pipeline("SET o:{t}secret 1", "SELECT 1", "SET o:{t}secret 2")
+    denied, *_, executed = wire.pipeline(steal, "MULTI", "SELECT 1", steal, "EXEC")
+    assert (str, [b"OK", b"2"]) == (type(denied), executed)
+
+
 def test_changes_of_the_cluster_and_refusals_are_audited(servers: SecuredServers) -> None:
     """Writes of keys are not."""
     servers.auth.audit_lines.clear()

@@ -35,7 +35,7 @@ from raftcache.gateway.redis.execution.command_table import (
     RequiredRight,
 )
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps, run_at_once
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEYS, NO_ARGUMENTS
 from raftcache.gateway.redis.protocol.replies import (
@@ -71,6 +71,7 @@ class _RunningExec:
 
     def __init__(self, client: RedisClient, transaction: MultiState, done: Callable[[object], None]) -> None:
         self._client = client
+        self._pending = client.last_served
         self._done = done
         self._calls = transaction.queued
         self._atomic = not transaction.why_not_atomic(with_watched=False)
@@ -90,16 +91,17 @@ class _RunningExec:
         """The indexes of the current phase's commands that run on this node and have not run yet."""
         client.charge(self._held_bytes)
 
-    def proceed(self) -> None:
+    def proceed(self, *, at_once: bool = False) -> None:
         """Continues the transaction until it must wait for a reply or has finished."""
-        self._client.env.pacer.start(self._proceed())
+        (run_at_once if at_once else self._client.env.pacer.start)(self._proceed())
 
     def _proceed(self) -> Steps:
         """Starts the next local command or the next phase, or builds the reply if nothing is left."""
         while self._local_commands or self._watched or self._next < len(self._calls):
             if self._local_commands:
                 position = self._local_commands.popleft()
-                self._client.serve(self._calls[position], partial(self._on_served, position))
+                serve = partial(self._client.serve, self._calls[position], partial(self._on_served, position))
+                self._client.after_earlier(self._pending, serve)
                 return None
             positions: list[int] = []
             yield from self._next_phase(positions)
@@ -245,7 +247,9 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
             transaction.sizes.check(client.env.gateway.limits)
         except InvalidRequest as error:
             raise execabort_error(error) from None
-    return DeferredReply(lambda done: _RunningExec(client, transaction, done).proceed())
+    return DeferredReply(
+        lambda done: _RunningExec(client, transaction, done).proceed(at_once=transaction.can_pipeline())
+    )
 
 
 def _discard(client: RedisClient) -> object:
@@ -296,14 +300,15 @@ def _key_version(view: SlotView, keys: list[bytes]) -> object:
     return view.watch_version(keys[0])
 
 
-_FLAGS: Final = "noscript loading stale fast"
+_SLOW: Final = "noscript loading stale"
+_FLAGS: Final = f"{_SLOW} fast"
 _WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
     "watch", _FLAGS, KEYS, _key_version, serve=_watch, in_multi="now"
 )
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", needs=RequiredRight.USER),
-    RedisCommand("exec", "noscript loading stale", NO_ARGUMENTS, serve=_exec, in_multi="now", needs=RequiredRight.USER),
+    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", pipelined=True, needs=RequiredRight.USER),
+    RedisCommand("exec", _SLOW, NO_ARGUMENTS, serve=_exec, in_multi="now", pipelined=True, needs=RequiredRight.USER),
     RedisCommand("discard", _FLAGS, NO_ARGUMENTS, serve=_discard, in_multi="now", needs=RequiredRight.USER),
     RedisCommand("unwatch", _FLAGS, NO_ARGUMENTS, serve=_unwatch, needs=RequiredRight.USER),
     _WATCH,

@@ -1,8 +1,9 @@
 """Starts the commands of one Redis client, and returns their replies in the order of the commands.
 
-Commands on keys run concurrently, as far as `slot_queues` allows. Every other command, and every blocking one, runs
-exclusively: it waits for the replies of the earlier commands, and later commands wait for its reply. So it may change
-the client's state, and it sees the effect of every earlier command.
+Commands on keys run concurrently, as far as `slot_queues` allows, and so do short transactions in a pinned database.
+PUBLISH waits for the earlier commands, and only scripts wait for it, because they may publish too. Every other command,
+and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and later commands wait for
+its reply. So it may change the client's state, and it sees the effect of every earlier command.
 
 A command with many arguments is started in steps, and later commands wait for its reply too.
 
@@ -57,6 +58,10 @@ PIPELINE_BYTES_MAX: Final = 4 << 20
 """While the node buffers more bytes than this for a client, the client's next command waits for those in flight to
 finish. It is the size of a full gRPC batch.
 """
+LIGHT_BYTES_MAX: Final = 512 << 10
+"""Below this many buffered bytes, *light* commands do not count against `IN_FLIGHT_MAX`. They are fast, and either have
+small replies or are in a pinned database, where `SlotQueues` bounds the replies. It allows 1,500 SETs of 100 bytes.
+"""
 FAIL_FAST_NS: Final[int] = 100 * NS_PER_MS
 """After a command has timed out waiting for its database to be fetched or created, later commands fail without waiting
 for this long. Otherwise each command of a pipeline would wait out its own deadline.
@@ -71,7 +76,7 @@ class _SingleKeyRequest(SlotRequest):
         slot = call.slot_of(call.keys[0])
         super().__init__(client, client.slot_queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
         use_fast_path(self, command.fast_path)
-        self.keys = call.keys
+        self.keys, self.is_light = call.keys, pending.is_light
         self._client = client
         self._pending = pending
 
@@ -85,9 +90,6 @@ class _SingleKeyRequest(SlotRequest):
 class RedisClient(ClientState):
     """The server's side of one Redis client. It validates each command. Then it either queues the command in a
     transaction, runs it on this node, or sends it to the leaders of its slots.
-
-    A command that blocks or runs on this node is *exclusive*: it waits for the earlier commands, and later ones wait
-    for it.
     """
 
     def __init__(
@@ -136,10 +138,12 @@ class RedisClient(ClientState):
         """
         self._exclusive: PendingReply | None = None
         """The pending reply of the command that runs exclusively, or waits to do so."""
-        self._exclusive_call: CommandCall | None = None
-        """The exclusive command that waits for the earlier commands to finish."""
-        self._exclusive_wait: Wait | None = None
-        """How `_exclusive_call` waits if it is a blocking command, and otherwise None."""
+        self._waiting_count = 0
+        """The number of commands that have a `PendingReply.resume`."""
+        self._publisher: PendingReply | None = None
+        """The last PUBLISH, or EXEC with one, that was not exclusive."""
+        self.last_served: PendingReply = PendingReply(0, 0, [], 0)
+        """The command whose `serve` was started last."""
         self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
@@ -223,9 +227,11 @@ class RedisClient(ClientState):
             or self.held_bytes > PIPELINE_BYTES_MAX
         ):
             return False
-        if self.access.checking or self.withheld:
+        if self.access.checking or self.withheld or self._exclusive is not None:
             return False
-        return self._exclusive is None and len(self._pending) < IN_FLIGHT_MAX
+        # Deep pipelines must not bring the node to the point at which it throttles everybody.
+        may_deepen = self.held_bytes < LIGHT_BYTES_MAX and limiter.in_flight < self._throttle_calls // 2
+        return len(self._pending) - (self._light_count if may_deepen else 0) < IN_FLIGHT_MAX
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
         """Starts the client's next command. Its reply or error comes from `take_replies` later."""
@@ -247,6 +253,10 @@ class RedisClient(ClientState):
                 self._exclusive = pending
                 self.env.loop.call_later(START_POLL_SECONDS, partial(self._start_again, arguments, pending))
                 return
+            if self._running_count > 1 and self._must_wait_for_earlier(command):
+                self._exclusive = pending
+                self.after_earlier(pending, partial(self._start_again, arguments, pending))
+                return
             if len(arguments) > AT_ONCE_MAX or (
                 command.paced and len(arguments) > arguments_at_once(arguments, command.key_positions[2])
             ):
@@ -259,6 +269,12 @@ class RedisClient(ClientState):
                 run_at_once(steps)
         except (CommandError, RaftCacheError) as error:
             self._on_begun(arguments[0], pending, error)
+
+    def _must_wait_for_earlier(self, command: RedisCommand[Any]) -> bool:
+        if command.needs is RequiredRight.EVAL and self._publisher is not None and self._publisher.reply is None:
+            return True
+        # Checking a script for another database would change the rights with which earlier scripts are sent.
+        return bool(self.transaction.selected)
 
     def _update_database_kind(self) -> bool:
         """Updates `pinned`, and returns whether the next command on keys may start. The command must wait if this node
@@ -290,7 +306,7 @@ class RedisClient(ClientState):
         self.env.loop.call_later(RETRY_DELAY_SECONDS, partial(self._start_again, arguments, pending))
 
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
-        """Retries a command that had to wait until its database was fetched or created, or CLIENT TRACKING was ready."""
+        """Retries a command that had to wait for its database, for CLIENT TRACKING or for earlier commands."""
         self._exclusive = None
         self._start(arguments, pending)
         self.connection.request_turn()
@@ -325,13 +341,25 @@ class RedisClient(ClientState):
     def _begin(self, call: CommandCall, pending: PendingReply) -> Steps | None:
         """Starts a validated command, or queues it inside MULTI. The caller must run the returned steps, if any."""
         command = call.command
+        if (
+            command.is_fast
+            and (call.pinned or command.has_small_reply(call.arguments))
+            and command.needs is not RequiredRight.PUBLISH
+        ):
+            pending.is_light = True
+            self._light_count += 1
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
-        if command.serve is not None or wait is not None:
-            pending.blocks = wait is not None
-            self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
-            self._maybe_run_exclusive()
+        if command.needs is RequiredRight.PUBLISH:
+            self._publisher, pending.is_publish = pending, True
+            self.after_earlier(pending, partial(self._run_here, call, None, pending))
+        elif command.pipelined and self.transaction.can_pipeline():
+            self._publisher = pending if self.transaction.publishes else self._publisher
+            self._run_here(call, None, pending)
+        elif command.serve is not None or wait is not None:
+            self._exclusive, pending.blocks = pending, wait is not None
+            self.after_earlier(pending, partial(self._run_here, call, wait, pending))
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(command, call.arguments, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
@@ -383,18 +411,40 @@ class RedisClient(ClientState):
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
         self.complete(pending, multi_slot.replies[0])
 
-    def _maybe_run_exclusive(self) -> None:
-        """Runs the waiting exclusive command if all earlier commands have finished."""
-        call, pending = self._exclusive_call, self._exclusive
-        if call is not None and pending is not None and self._running_count == 1:
-            self._exclusive_call = None
-            wait = self._exclusive_wait
-            if wait is None:
-                self.serve(call, partial(self._complete_with_value, pending))
-            else:
-                if self.tracking is not None and not call.command.writes:
-                    self._blocking_read_keys = call.keys
-                self._start_blocking(self, call, wait, pending)
+    def after_earlier(self, pending: PendingReply, resume: Callable[[], None]) -> None:
+        """Calls `resume` when the commands before `pending` have finished."""
+        if self._running_count == 1:
+            resume()
+        else:
+            pending.resume = resume
+            self._waiting_count += 1
+            self.connection.request_turn()
+
+    def resume_waiting(self) -> None:
+        """Continues the commands whose turn has come. One PUBLISH follows another without waiting for its reply."""
+        if not self._waiting_count:
+            return
+        is_publishing = False
+        for pending in self._pending.copy():
+            resume = pending.resume
+            if resume is not None and (pending.is_publish or not is_publishing):
+                pending.resume = None
+                self._waiting_count -= 1
+                resume()
+            if pending.reply is None:
+                if not pending.is_publish:
+                    return
+                is_publishing = True
+
+    def _run_here(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
+        """Starts a command that has `serve`, or that blocks."""
+        if wait is None:
+            self.last_served = pending
+            self.serve(call, partial(self._complete_with_value, pending))
+        else:
+            if self.tracking is not None and not call.command.writes:
+                self._blocking_read_keys = call.keys
+            self._start_blocking(self, call, wait, pending)
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
         """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
@@ -456,6 +506,7 @@ class RedisClient(ClientState):
         if self.connection.lost and not is_error(reply):
             reply = b""
         pending.reply = reply
+        self.reply_bytes += len(reply)
         self._running_count -= 1
         self.env.limiter.in_flight -= 1
         self.charge(len(reply) - pending.request_bytes)
@@ -464,8 +515,6 @@ class RedisClient(ClientState):
             keys, self._blocking_read_keys = self._blocking_read_keys, None
             if keys is not None and self.tracking is not None:
                 self.tracker.on_blocking_read(self.tracking, keys)
-        elif self._exclusive_call is not None:
-            self._maybe_run_exclusive()
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:

@@ -85,8 +85,7 @@ class Dispatcher(SenderContext):
         """The requests to route in the next call of `turn`."""
         self._backing_off: list[SlotRequest] = []
         """The requests that wait `RETRY_DELAY_SECONDS` for their next attempt."""
-        self._write_queues: dict[tuple[ShardId, bool], WriteQueue] = {}
-        """The queues of writes, by shard and by whether their replies are always small (`SlotRequest.small_reply`)."""
+        self._write_queues: dict[tuple[ShardId, bool, bool], WriteQueue] = {}
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
@@ -184,17 +183,16 @@ class Dispatcher(SenderContext):
                 self.on_error(slot_request, failure)
             else:
                 if slot_request.writes:
-                    self._queue_write(slot_request, shard)
+                    self._queue_write(slot_request)
                 elif slot_request.needs_leader or not self.local_reads.maybe_add(slot_request):
                     self._send_attempt(slot_request, slot_request.sender)
 
-    def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
-        """Queues a write for a sequence number. Writes whose replies are always small have their own queue, so that
-        large replies, which the shard must keep, do not hold them up.
-        """
-        queue = self._write_queues.get((shard, slot_request.small_reply))
+    def _queue_write(self, slot_request: SlotRequest) -> None:
+        """Queues a write for a sequence number."""
+        key = slot_request.write_queue_key()
+        queue = self._write_queues.get(key)
         if queue is None:
-            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, self._gateway.limits)
+            queue = self._write_queues[key] = WriteQueue(slot_request.shard, self._gateway.limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
@@ -284,7 +282,7 @@ class Dispatcher(SenderContext):
 
     def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
         if slot_request.session is not None:
-            queue = self._write_queues.get((slot_request.session.shard, slot_request.small_reply))
+            queue = self._write_queues.get(slot_request.write_queue_key())
             if queue is not None:
                 queue.record_reply_size(size)
 
@@ -344,7 +342,7 @@ class Dispatcher(SenderContext):
 
     def _on_write_error(self, slot_request: SlotRequest, session: GatewaySession, error: RaftCacheError) -> None:
         """Decides whether a write is in doubt after `error`, and releases its sequence number if not."""
-        queue = self._write_queues.get((session.shard, slot_request.small_reply))
+        queue = self._write_queues.get(slot_request.write_queue_key())
         if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
             queue.session = None
         if isinstance(error, SessionWindow) and not slot_request.small_reply:

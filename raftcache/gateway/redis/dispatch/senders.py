@@ -195,7 +195,7 @@ class MergedPuts(_PutManySender):
             if put is None or not self._maybe_append(put):
                 return False
         request.size, request.small_reply = self._puts.request_bytes(), True
-        return True
+        return len(self._parts) <= limits.session_window
 
     def sequence_count(self) -> int:
         return len(self._parts)

@@ -3,9 +3,8 @@
 Rules of this file:
 - Each slot has at most one request in flight. So no later command overtakes a retry, whatever happens to leaders, and
   no read sees older data than the read before it.
-- The requests that have queued up meanwhile are merged and sent as one. A pipeline on one key therefore costs one log
-  entry per `IN_FLIGHT_MAX` commands. If the merged request is refused, its parts run one by one, and each gets the
-  reply that it would have got alone.
+- The requests that have queued up meanwhile are merged and sent as one. If that is refused, its parts run in smaller
+  groups and then one by one, so that each gets the reply that it would have got alone.
 - A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
   so that a pipeline takes one round trip.
 
@@ -26,8 +25,8 @@ from raftcache.gateway.redis.execution.limits import command_memory, commands_me
 from raftcache.ids import Slot
 
 IN_FLIGHT_MAX: Final = 128
-"""The maximum number of commands, and of slot requests, that one connection has in flight. With replies of 1 MiB each,
-they take half of the default `limits.in_flight_bytes_max`.
+"""The maximum number of commands, and of slot requests, that one connection has in flight, apart from light ones
+(`LIGHT_BYTES_MAX`). With replies of 1 MiB each, they take half of the default `limits.in_flight_bytes_max`.
 """
 MERGED_BYTES_MAX: Final = 1 << 20
 """The most memory of the commands that are merged into one request. It is well below the limits of one leader call."""
@@ -42,6 +41,7 @@ class _MergedRequest(SlotRequest):
         sender = MergedPuts(parts) if writes and parts[0].fast_path is not None else LEADER_CALL_SENDER
         super().__init__(parts[0].client, queues, parts[0].slot, commands, sender, writes=writes)
         self._parts = parts
+        self.is_bulk = len(parts) > IN_FLIGHT_MAX
 
     def parts(self) -> list[SlotRequest]:
         return self._parts
@@ -54,10 +54,10 @@ class _MergedRequest(SlotRequest):
 
     def fail(self, error: RaftCacheError) -> None:
         """Passes `error` to each merged request. If the error is a refusal that had no effect, the requests are instead
-        requeued to run one by one.
+        requeued.
         """
         if error.definite and not isinstance(error, DeadlineExpired):
-            self.owner.requeue(self._parts, 1)
+            self.owner.requeue(self._parts, IN_FLIGHT_MAX if self.is_bulk else 1)
             return
         for part in self._parts:
             part.fail(error if part.writes else DeadlineExpired(error.message))
@@ -75,6 +75,7 @@ class SlotQueues(RequestOwner):
         self._overflow: deque[SlotRequest] = deque()
         """The requests that are first in line for their slot, but unsent because `IN_FLIGHT_MAX` others are in flight.
         """
+        self._is_backed_up = False
         self._holding = False
         """Whether requests for a pinned database are held back until `release`, so that they can be merged."""
 
@@ -82,15 +83,17 @@ class SlotQueues(RequestOwner):
         """Makes the next requests for a pinned database wait until `release` is called, so that they can be merged."""
         self._holding = True
 
-    def release(self) -> None:
-        """Sends the requests that have waited since `hold`, unless an earlier one has not finished."""
-        self._holding = False
+    def release(self, *, is_backed_up: bool) -> None:
+        """Sends the requests that have waited since `hold`, unless an earlier one has not finished. While the client's
+        replies are backed up, it holds the requests instead if their replies could take too much memory.
+        """
+        self._holding, self._is_backed_up = False, is_backed_up
         if self._waiting and WHOLE_DATABASE not in self._busy:
             self._start_waiting(WHOLE_DATABASE)
 
     def add(self, request: SlotRequest) -> None:
         """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
-        if request.slot in self._busy or (self._holding and request.slot == WHOLE_DATABASE):
+        if request.slot in self._busy or (request.slot == WHOLE_DATABASE and (self._holding or self._waiting)):
             self._waiting.setdefault(request.slot, deque()).append(request)
         else:
             self._start(request)
@@ -107,7 +110,7 @@ class SlotQueues(RequestOwner):
             request.timed_out = True
 
     def on_finished(self, slot: Slot) -> None:
-        if len(self._busy) > IN_FLIGHT_MAX:
+        if self._overflow and len(self._busy) - len(self._overflow) <= IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())
         self._busy.remove(slot)
         if self._waiting:
@@ -117,6 +120,8 @@ class SlotQueues(RequestOwner):
         """Sends the first requests that wait for `slot`, if there are any, merged as far as possible."""
         waiting = self._waiting.get(slot)
         if waiting is None:
+            return
+        if slot == WHOLE_DATABASE and (self._holding or (self._is_backed_up and len(waiting) > IN_FLIGHT_MAX)):
             return
         parts = [waiting.popleft()]
         if waiting:
@@ -133,10 +138,12 @@ class SlotQueues(RequestOwner):
     def _start(self, request: SlotRequest) -> None:
         """Marks the request's slot as busy, and sends the request or adds it to `_overflow`."""
         self._busy.add(request.slot)
-        if len(self._busy) > IN_FLIGHT_MAX:
-            self._overflow.append(request)
-        else:
-            self._dispatcher.send(request)
+        if len(self._busy) - len(self._overflow) > IN_FLIGHT_MAX:
+            if not request.is_light:
+                self._overflow.append(request)
+                return
+            request.is_bulk = True
+        self._dispatcher.send(request)
 
 
 def _merged_bytes(request: SlotRequest) -> int:

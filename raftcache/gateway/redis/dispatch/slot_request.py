@@ -116,6 +116,9 @@ class SlotRequest:
         """
         self.merged_max = MERGED_MAX
         """The most parts of a merged request that includes this one. With 1 it is sent by itself."""
+        self.is_light = False
+        self.is_bulk = False
+        """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
         self.is_counted = False
@@ -139,8 +142,7 @@ class SlotRequest:
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False
-        """Whether this write's reply is sure to be small, regardless of the stored data. It selects the `WriteQueue`.
-        """
+        """Whether this write's reply is sure to be small, regardless of the stored data."""
         self.session: GatewaySession | None = None
         self.sequence = 0
         self.oldest_unacked = False
@@ -162,9 +164,13 @@ class SlotRequest:
             part.namespace, part.routed_slot, part.begun_ns = self.namespace, self.routed_slot, self.begun_ns
             part.session, part.sequence, part.size = session, self.sequence + position, 0
             part.shard, part.namespaces_epoch = self.shard, self.namespaces_epoch
-            part.small_reply, part.in_doubt = self.small_reply, True
+            part.small_reply, part.is_bulk, part.in_doubt = self.small_reply, self.is_bulk, True
         self.owner.requeue(parts, 1)
         self.owner.on_finished(self.slot)
+
+    def write_queue_key(self) -> tuple[ShardId, bool, bool]:
+        """Returns what identifies the `WriteQueue` of a routed write."""
+        return self.shard, self.small_reply, self.small_reply and self.is_bulk
 
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""

@@ -1,14 +1,15 @@
 """The queues in which writes wait for a sequence number of a session.
 
 All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later
-write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has two
+write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has three
 write queues, each with its own session:
 
 - One is for writes whose replies are always small, such as SET and INCR. Its session never fills.
+- One is for such writes in deep pipelines, which take most of a session's sequence numbers.
 - One is for all other writes. The larger their recent replies were, the fewer of them are in flight at once, down to
   one.
 
-In both, writes leave in the order in which they started.
+In each, writes leave in the order in which they started.
 """
 
 from bisect import insort

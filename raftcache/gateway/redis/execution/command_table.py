@@ -180,6 +180,7 @@ class RedisCommand(Generic[AnyClient]):
         serve: Callable[[AnyClient, *Ts], object] | None = None,
         in_multi: str = "after",
         while_subscribed: bool = False,
+        pipelined: bool = False,
         paced: bool = False,
         bulk: bool = False,
         needs: RequiredRight | None = None,
@@ -249,6 +250,9 @@ class RedisCommand(Generic[AnyClient]):
         """
         self.while_subscribed = while_subscribed
         """Whether a RESP2 client may send the command while it has subscriptions."""
+        self.pipelined = pipelined
+        """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
+        self.is_fast: bool = "fast" in self.flags or fast_path is not None
         self.paced = paced or multi_slot is not None
         """Whether the command processes its arguments a few at a time, and so may have more than `STEP_ARGUMENTS_MAX`.
         """
@@ -265,6 +269,11 @@ class RedisCommand(Generic[AnyClient]):
     def reads_its_keys(self, arguments: list[bytes]) -> bool:
         """Returns whether these arguments make a write-only command read its keys too, as SET's option GET does."""
         return self._holds(self._reads_if, arguments)
+
+    def has_small_reply(self, arguments: list[bytes]) -> bool:
+        """Returns whether the command only writes one key by its fast path, and so returns no value."""
+        only_writes = self.fast_path is not None and self.key_access[0] == WRITE and not self.reads_its_keys(arguments)
+        return only_writes and (self.multi_slot is None or len(arguments) == 2)
 
     def reads_any_key(self, arguments: list[bytes]) -> bool:
         """Returns whether the command may read arbitrary keys with these arguments, as in `SORT ... BY pattern`. The

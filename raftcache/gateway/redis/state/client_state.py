@@ -1,6 +1,7 @@
 """The state of one Redis client, and the queue that returns its replies in the order of its commands."""
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.gateway.redis.execution.command_table import RedisCommand
@@ -41,6 +42,11 @@ class PendingReply:
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
         """Whether the command is a blocking one, such as BLPOP. Pub/sub messages may overtake its reply."""
+        self.is_light = False
+        """Whether only its bytes count against the limits of a pipeline (`RedisClient.is_ready`)."""
+        self.is_publish = False
+        self.resume: Callable[[], None] | None = None
+        """Continues the command when the earlier ones have finished, or is None if it does not wait for them."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
 
@@ -108,8 +114,11 @@ class ClientState:
 
         self.held_bytes = 0
         """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
+        self.reply_bytes = 0
+        """The part of `held_bytes` that the replies of finished commands take."""
         self._pending: list[PendingReply] = []
         """The replies that are not written yet, in the order of their commands."""
+        self._light_count = 0
 
     def is_resp2_subscriber(self) -> bool:
         """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
@@ -197,6 +206,10 @@ class ClientState:
                 break
             replies.append(pending.reply)
             size += len(pending.reply)
+            if pending.method:
+                self.reply_bytes -= len(pending.reply)
+            if pending.is_light:
+                self._light_count -= 1
             any_silent = any_silent or pending.silent
         if not replies:
             return b""

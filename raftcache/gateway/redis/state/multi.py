@@ -3,9 +3,9 @@
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.execution.command_table import CommandCall
+from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
 from raftcache.gateway.redis.execution.limits import command_memory
-from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.gateway.redis.execution.slot_sizes import SlotSizes
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
 from raftcache.ids import Slot
@@ -25,6 +25,9 @@ class MultiState:
         self.queued: list[CommandCall] = []
         self.has_key_commands = False
         """Whether a command on keys or a script is queued."""
+        self.publishes = False
+        self._steps = 0
+        """The number of queued commands and keys. A command that EXEC must run exclusively counts as too many."""
         self.refused = False
         """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
         self.watched: dict[bytes, bytes] = {}
@@ -45,6 +48,10 @@ class MultiState:
     def is_pending(self) -> bool:
         """Returns whether the client has begun a transaction with WATCH or MULTI."""
         return self.open or bool(self.watched) or self.watch_failure is not None
+
+    def can_pipeline(self) -> bool:
+        """Returns whether EXEC can be queued in one step as one request, like a command on keys."""
+        return not self.watched and self._steps <= AT_ONCE_MAX
 
     def refuse_if_open(self) -> None:
         """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. EXEC needs exactly one reply from
@@ -74,6 +81,11 @@ class MultiState:
         if self.queued and divides_exec(self.queued[-1]):
             self.divider = self.divider or self.queued[-1].command.name
         self.queued.append(call)
+        self._steps += 1 + len(call.keys)
+        if call.command.needs is RequiredRight.PUBLISH:
+            self.publishes = True
+        elif call.command.serve is not None or not call.pinned:
+            self._steps += AT_ONCE_MAX
         if call.command.serve is None:
             self.has_key_commands = True
             yield from self.sizes.add(call)

@@ -1,0 +1,122 @@
+"""The commands of a pipeline share commits, keep their order, and take bounded memory."""
+
+import pytest
+
+from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
+from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
+
+SETS = [f"SET k{number} v" for number in range(1000)]
+
+
+def entries_of(wire: Wire, commands: list[Words]) -> tuple[int, list[object]]:
+    """Runs a pipeline twice, and returns the number of log entries and the replies of the second time."""
+    raft = wire.servers.nodes.lead().replica().raft
+    wire.pipeline(*commands)
+    before, replies = raft.last_index, wire.pipeline(*commands)
+    return raft.last_index - before, replies
+
+
+@pytest.mark.parametrize(
+    ("unit", "last"),
+    [
+        (["MULTI", "INCR n", "EXEC"], [80]),
+        (["MULTI", "INCR n", "PUBLISH c m", "EXEC"], [80, 0]),
+        (["PUBLISH c m", "INCR n"], 80),
+    ],
+)
+def test_transactions_and_publishes_share_a_commit(unit: list[Words], last: object) -> None:
+    """Forty of them take one log entry."""
+    entries, replies = entries_of(RedisServers(kind="pinned").connect(), unit * 40)
+    assert (1, last) == (entries, replies[-1])
+
+
+@pytest.mark.slow
+@BOTH_KINDS
+def test_a_thousand_sets_are_in_flight_together_and_hold_up_no_other_client(kind: str) -> None:
+    """They do not take the sequence numbers of the others."""
+    servers = RedisServers(kind=kind)
+    leader = servers.nodes.lead()
+    bulk, *others = [servers.connect(leader) for _ in range(51)]
+    bulk.pipeline(*SETS)
+    bulk.call("SET k v")
+    for wire, commands in [(bulk, SETS), *[(each, ["SET k v"]) for each in others]]:
+        wire.send(*commands)
+        leader.run_alone()
+    assert 1050 == sum(request.operation.operation_count() for request in leader.engine.pending._sinks)
+    assert [b"OK"] * 1000 == bulk.replies(1000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "command", "most"),
+    [
+        ("pinned", [b"SET", b"k", bytes(1000)], LIGHT_BYTES_MAX // 1000),
+        ("pinned", script(COUNT, "n"), IN_FLIGHT_MAX),
+        ("sharded", "GET k", IN_FLIGHT_MAX),
+        ("sharded", "SET k v GET", IN_FLIGHT_MAX),
+    ],
+)
+def test_a_pipeline_is_limited_by_bytes_and_by_its_costly_commands(kind: str, command: Words, most: int) -> None:
+    """The rest waits in the socket."""
+    servers = RedisServers(kind=kind)
+    leader = servers.nodes.lead()
+    servers.connect(leader).send(*[command] * 1000)
+    leader.run_alone()
+    assert most // 2 < servers.by_node[leader].env.limiter.in_flight <= most
+
+
+@pytest.mark.slow
+def test_a_deep_pipeline_of_reads_pauses_while_its_client_does_not_read() -> None:
+    """Its replies would take 60 MB."""
+    servers = RedisServers(1, kind="pinned")
+    node, value = servers.nodes[1], bytes(100_000)
+    wire = servers.connect(node)
+    wire.call([b"SET", b"k", value])
+    wire.send(*["GET k"] * 600)
+    while not wire._replies:
+        node.scheduler.step()
+    wire.connection.pause_writing()
+    servers.tick()
+    assert servers.by_node[node].env.stats.hits <= IN_FLIGHT_MAX
+    wire.connection.resume_writing()
+    assert [value] * 600 == wire.replies(600)
+
+
+@pytest.mark.slow
+def test_a_deep_pipeline_that_is_too_large_for_one_commit_runs_in_groups() -> None:
+    """It does not fall back to one commit for each command."""
+    wire = RedisServers(kind="pinned", limits=LimitsSection(transaction_bytes_max=30_000)).connect()
+    entries, replies = entries_of(wire, [f"INCR k{number}" for number in range(1000)])
+    assert (8, [2] * 1000) == (entries, replies)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("turn_us", [0, 10_000])
+def test_messages_follow_the_earlier_writes_and_keep_their_order(turn_us: int) -> None:
+    """They come from PUBLISH, from transactions and from scripts."""
+    servers = RedisServers(kind="pinned", settings=RedisSection(turn_us=turn_us))
+    nodes, wire, subscriber = servers.nodes, servers.connect(), servers.connect(servers.nodes.lead())
+    subscriber.call("SUBSCRIBE c")
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
+    transaction = ["MULTI", "PUBLISH c 2", "RPUSH l b", "PUBLISH c 3", "EXEC"]
+    publishing = [script(f"redis.call('publish', 'c', {number})", "l") for number in (4, 6)]
+    commands = ["RPUSH l a", "PUBLISH c 1", *transaction, publishing[0], "PUBLISH c 5", publishing[1], "LRANGE l 0 9"]
+    wire.send(*commands)
+    servers.until(lambda: bool(nodes.held))
+    assert [] == subscriber._replies
+    nodes.hold_calls = lambda call: False
+    nodes.let_go(nodes.held.pop())
+    assert [[1, 2, 1], None, 1, None, [b"a", b"b"]] == wire.replies(len(commands))[-5:]
+    assert b"123456" == b"".join(message[2] for message in subscriber.replies(6))
+
+
+@pytest.mark.parametrize("turn_us", [0, 10_000])
+def test_a_refused_transaction_leaves_its_neighbours_alone(turn_us: int) -> None:
+    """It has no effect, and the others keep their order."""
+    wire = RedisServers(kind="pinned", settings=RedisSection(turn_us=turn_us)).connect()
+    refused = ["MULTI", "APPEND k x", [b"RENAME", b"k", bytes(70_000)], "EXEC"]
+    replies = wire.pipeline("MULTI", "APPEND k a", "APPEND k b", "EXEC", *refused, "APPEND k c", "GET k")
+    assert ([1, 2], "ERR", b"abc") == (replies[3], replies[7][:3], replies[-1])
