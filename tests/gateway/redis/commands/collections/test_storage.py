@@ -292,16 +292,19 @@ def test_garbage_is_deleted_across_snapshots_and_restarts() -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_page_is_repaired_and_never_served() -> None:
-    """A leader that reads a damaged page gives up its state and gets a sound one, and the client gets the whole hash."""
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_damaged_page_is_repaired_and_never_served(leads: bool) -> None:
+    """A replica that reads a damaged page gives up its state and gets a sound one, and the client gets the whole hash."""
     servers = RedisServers(limits=TINY_PAGES, kind="pinned")
-    wire, leader = servers.connect(), servers.nodes.lead()
+    node = next(each for each in servers.nodes if each.leads() == leads)
+    wire = servers.connect(node)
     fill(wire, b"h", 50)
-    machine = leader.replica().machine
+    servers.until(servers.nodes.caught_up)
+    machine = node.replica().machine
     records, key = machine.table.records, data_prefix(PAGES) + machine.first_keys(PAGES, 1)[0]
     records.set(key, records.get(key).replace(b"value", b"wrong"))
     assert [b"value"] * 50 == wire.call("HVALS h")
-    servers.until(lambda: leader.replica().machine is not machine and servers.nodes.caught_up())
+    servers.until(lambda: node.replica().machine is not machine and servers.nodes.caught_up())
     assert check_pages_of(servers) > 10
 
 
