@@ -505,8 +505,8 @@ class RaftSection:
     entry_commands_max: int = field(default=4_096, metadata=_count(1, 65_536))
     """The maximum number of commands in one log entry. It limits applying one entry to some tens of milliseconds."""
     batches_in_flight_max: int = field(default=2, metadata=_count(1, 64))
-    """The maximum number of log entries of one shard that are being written. The next entry fills while the last one is
-    synced, so batches grow with the load. A higher limit is slower, because the entries get smaller.
+    """The maximum number of log entries of one shard that are being written, for each millisecond that a commit takes.
+    The next entry fills meanwhile, so batches grow with the load. A higher limit makes them smaller, and costs CPU time.
     """
     append_bytes_max: int = field(default=1 * MIB, metadata=_size(4 * KIB, 64 * MIB))
     """The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 MiB)."""

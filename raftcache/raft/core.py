@@ -297,7 +297,7 @@ class Raft:
         self._replicate_due = False
         """Whether some follower may need an append message. The next `ready` checks them all."""
         self._uncommitted: list[tuple[Index, int]] = []
-        self._uncommitted_bytes = 0
+        self.uncommitted_bytes = 0
         self.lead_transferee: ReplicaId = NO_REPLICA
         """The target of the leader transfer in progress, or 0. Proposals are refused during a transfer."""
         self._timeout_now_sent = False
@@ -444,7 +444,7 @@ class Raft:
             durable_index=self.log.durable,
             configuration=self.configuration,
             configuration_index=self.configuration_index,
-            uncommitted_bytes=self._uncommitted_bytes,
+            uncommitted_bytes=self.uncommitted_bytes,
             reads_pending=len(self._reads) + len(self._forwarded),
             writes_in_flight=self.log.writes_in_flight,
             lead_transferee=self.lead_transferee,
@@ -526,9 +526,9 @@ class Raft:
         size = len(data)
         # An empty proposal costs nothing, and one into an empty tail must pass however large, or it never could.
         bytes_max = self.config.settings.uncommitted_bytes_max
-        if size and self._uncommitted_bytes and self._uncommitted_bytes + size > bytes_max:
+        if size and self.uncommitted_bytes and self.uncommitted_bytes + size > bytes_max:
             raise Overloaded(
-                f"{self._uncommitted_bytes} uncommitted bytes; the limit is {bytes_max}",
+                f"{self.uncommitted_bytes} uncommitted bytes; the limit is {bytes_max}",
                 metadata={"limit": "uncommitted_bytes_max"},
             )
         return self._append_own(EntryKind.COMMANDS, data)
@@ -965,7 +965,7 @@ class Raft:
         self.progress = {}
         self._replicate_due = False
         self._uncommitted = []
-        self._uncommitted_bytes = 0
+        self.uncommitted_bytes = 0
         self.lead_transferee = NO_REPLICA
         self._timeout_now_sent = False
         self.checkpoint_wanted = Index(0)
@@ -1256,7 +1256,7 @@ class Raft:
         self.log.append([LogEntry(self.term, index, kind, data)])
         if data:
             self._uncommitted.append((index, len(data)))
-            self._uncommitted_bytes += len(data)
+            self.uncommitted_bytes += len(data)
         self._replicate_due = True
         if configuration is not None:
             self._configurations.append((index, configuration))
@@ -1406,7 +1406,7 @@ class Raft:
         for index, size in self._uncommitted:
             if index > commit:
                 break
-            self._uncommitted_bytes -= size
+            self.uncommitted_bytes -= size
             done += 1
         del self._uncommitted[:done]
         if self.configuration_index <= commit:

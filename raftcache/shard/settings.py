@@ -21,7 +21,7 @@ class EngineSettings:
     (`KeyTable.work_bytes`). It bounds what one iteration adds to the memtables, the watch history and the replies.
     """
     read_rounds_in_flight_max: int = 1
-    """The most read-index rounds that one leader has in flight. Reads that arrive during a round join the next one.
+    """The most read-index rounds that a replica has in flight while round trips are short; see `InFlightLimit`.
     With more rounds each carries fewer reads, which was measured to be slower at 64 and 256 outstanding reads.
     """
     watch_cursors_max: int = 200_000

@@ -268,7 +268,7 @@ GUARDS = [
     Guard(
         "proposals are bounded",
         "test_pitfalls::test_pitfall_29_proposals_are_bounded_without_a_quorum",
-        (("if size and self._uncommitted_bytes and", "if False and"),),
+        (("if size and self.uncommitted_bytes and", "if False and"),),
     ),
     Guard(
         "nothing is applied that is not durable here",

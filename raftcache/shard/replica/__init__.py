@@ -8,6 +8,7 @@ or does I/O.
 - `latches`: the gate that holds back writes to a slot while an optimistic transaction commits.
 - `batch_results`: matches the results of a log entry to its requests.
 - `reads`: linearizable reads by read index, and stale reads.
+- `in_flight_limit`: how many entries or read-index rounds may be in flight.
 - `parked_reads`: the reads that wait for the disk.
 - `staleness`: how far a replica may be behind its leader, which a stale read reports as its age.
 - `shard_clock`: the replica's estimate of the shard's time, by which keys expire.

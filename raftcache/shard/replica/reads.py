@@ -27,6 +27,7 @@ from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
+from raftcache.shard.replica.in_flight_limit import InFlightLimit
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -56,6 +57,8 @@ FOLLOWER_LAG_ENTRIES_MAX: Final = 64
 """A follower serves linearizable reads only while at most this many committed entries wait to be applied. A healthy
 follower lags only by the few entries that its leader has in flight.
 """
+ROUND_TRIP_STEP_NS: Final = 250_000
+"""The round trip for which `read_rounds_in_flight_max` rounds are enough. It is a few times the CPU time of a round."""
 _PARKED: Final = -1
 
 
@@ -83,7 +86,7 @@ class PendingReads:
         """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
         go to the next leader.
         """
-        self._rounds_max = env.settings.read_rounds_in_flight_max
+        self._limit = InFlightLimit(batches_min=env.settings.read_rounds_in_flight_max, step_ns=ROUND_TRIP_STEP_NS)
         self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
         """Until this time a follower accepts no linearizable reads, because some have waited too long."""
@@ -155,7 +158,7 @@ class PendingReads:
 
     def can_start_round(self) -> bool:
         """Returns whether reads wait for a read-index round, and fewer rounds than allowed are in flight."""
-        return bool(self._queue) and len(self._rounds) < self._rounds_max
+        return bool(self._queue) and len(self._rounds) < self._limit.batches
 
     def start_round(self, now_ns: int, *, by_lease: bool) -> None:
         """Requests one read index from Raft for all queued reads, unless too many rounds are in flight. With
@@ -196,6 +199,7 @@ class PendingReads:
                 self._staleness.on_read_index(read_state.index)
             elif read_state.context == self._timed_round[0]:
                 self._observer.confirmed(now_ns - self._timed_round[1])
+                self._limit.on_round_trip(began_ns=self._timed_round[1], now_ns=now_ns)
             reads = self._rounds.pop(read_state.context, None)
             if reads:
                 self._confirmed.append((read_state, reads))

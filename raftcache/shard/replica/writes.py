@@ -3,7 +3,7 @@
     enqueue ──► queue ──gates, propose──► one entry of many commands ──on_applied──► one reply each
 
 Rules of this file:
-- no timer holds a batch back. While `batches_in_flight_max` entries are on their way, the queue fills the next one;
+- no timer holds a batch back. While the limit of entries in flight is reached, the queue fills the next one;
 - whatever else keeps a write out of the log for a while is a gate (`write_gates`);
 - a write gets its reply when its entry is applied, and never earlier;
 - a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
@@ -28,6 +28,7 @@ from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.env import Env
 from raftcache.shard.replica.batch_results import match_results
+from raftcache.shard.replica.in_flight_limit import InFlightLimit
 from raftcache.shard.replica.latches import Latches
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -57,6 +58,8 @@ REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
 `limits.value_bytes_max`. Large replies make an entry slow to apply, which delays the next entry.
 """
+ROUND_TRIP_STEP_NS: Final = 1_000_000
+"""The commit latency for which `batches_in_flight_max` entries are enough: that of a fast disk on a local network."""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 """The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
 
@@ -101,6 +104,7 @@ class PendingWrites:
         """The gate of the client cache, or None if no client can have a key of this shard in its cache."""
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """The requests of each proposed entry that is not applied yet, by the entry's index and term."""
+        self._limit = InFlightLimit(batches_min=env.settings.raft.batches_in_flight_max, step_ns=ROUND_TRIP_STEP_NS)
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """The index, term and proposal time of the entry whose commit latency is being measured. Only one is timed at a
         time, so that the others cost nothing.
@@ -205,10 +209,13 @@ class PendingWrites:
 
     def can_propose(self) -> bool:
         """Returns whether the first queued write passes the gates, and the limit on entries in flight allows one more."""
-        current, limit = self._raft.term, self._settings.raft.batches_in_flight_max
-        return self._has_next() and (
-            len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
-        )
+        if not self._has_next():
+            return False
+        raft, settings = self._raft, self._settings.raft
+        # Gates cannot hold back what is in flight, so a long round trip allows more entries, but no more bytes.
+        is_light = raft.applied == raft.commit and raft.uncommitted_bytes < settings.entry_bytes_max
+        limit = self._limit.batches if is_light else settings.batches_in_flight_max
+        return len(self._proposed) < limit or sum(term == raft.term for _, term in self._proposed) < limit
 
     def _has_next(self) -> bool:
         """Returns whether a write is queued, and no gate blocks the first one."""
@@ -337,6 +344,7 @@ class PendingWrites:
             # After a change of term, another entry may have been committed at that index.
             if term == self._raft.term:
                 self._observer.replicated(now_ns - began_ns)
+                self._limit.on_round_trip(began_ns=began_ns, now_ns=now_ns)
             self._timed_entry = NOTHING_TIMED
 
     def on_applied(self, entry: LogEntry, results: list[Result], *, complete: bool) -> None:

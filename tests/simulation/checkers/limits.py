@@ -42,7 +42,7 @@ def over_limits(engine: Engine) -> list[str]:
         raft, name = replica.raft, f"replica {replica.replica_id}, "
         # Raft takes one entry of any size while nothing else is uncommitted, or that entry could never be proposed.
         if len(raft._uncommitted) > 1:
-            hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.raft.uncommitted_bytes_max + SLACK_BYTES)
+            hold(name + "uncommitted bytes", raft.uncommitted_bytes, settings.raft.uncommitted_bytes_max + SLACK_BYTES)
         hold(name + "recent entries", raft.log._recent_bytes, RECENT_BYTES_MAX + SLACK_BYTES)
         hold(name + "reads", len(raft._reads) + len(raft._forwarded), settings.raft.reads_pending_max)
         for peer, progress in raft.progress.items():

@@ -1,0 +1,64 @@
+"""More log entries and read-index rounds are in flight when the round trip is long, and only then."""
+
+import pytest
+
+from raftcache.clock import NS_PER_MS
+from raftcache.raft.messages import Heartbeat, ReadIndexRequest
+from raftcache.shard.replica.in_flight_limit import BATCHES_MAX, PERIOD_NS, InFlightLimit
+from raftcache.statemachine.operations import Get, GetResult, Operation, Put
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+
+
+def begin(node: InProcessNode, operation: Operation) -> PendingRequest:
+    """Submits a request and runs the node, but delivers no message."""
+    asked = node.nodes.ask(node, operation, run=False)
+    while node.scheduler.step():
+        continue
+    return asked
+
+
+def after_round_trips(number: int, operation: Operation, round_trip_ms: int) -> InProcessNode:
+    """Returns a node whose requests have taken `round_trip_ms` for two periods. Node 1 leads."""
+    nodes = InProcessCluster(3, entry_bytes_max=4096)
+    nodes.make_leader(nodes[1])
+    for _ in range(12):
+        nodes.tick()
+        begin(nodes[number], operation)
+        for node in nodes:
+            node.clock.advance_ns(round_trip_ms * NS_PER_MS)
+        nodes.run()
+    nodes[number].network.sent.clear()
+    return nodes[number]
+
+
+@pytest.mark.parametrize(
+    ("round_trip_ms", "value_bytes", "entries"), [(0, 1, 2), (3, 1, 6), (50, 1, BATCHES_MAX), (50, 4096, 2)]
+)
+def test_small_entries_in_flight_grow_with_the_round_trip(round_trip_ms: int, value_bytes: int, entries: int) -> None:
+    """Writes that arrive one by one get their own entries up to the limit, which full entries do not raise."""
+    leader = after_round_trips(1, Put(b"k", b"v"), round_trip_ms)
+    writes = [begin(leader, Put(b"k", bytes(value_bytes))) for _ in range(40)]
+    assert entries == leader.replica().raft.last_index - leader.replica().raft.commit
+    leader.nodes.run()
+    assert all(write.replies for write in writes)
+
+
+@pytest.mark.parametrize("number", [1, 3], ids=["leader", "follower"])
+@pytest.mark.parametrize(("round_trip_ms", "rounds"), [(0, 1), (1, 4), (50, BATCHES_MAX)])
+def test_rounds_in_flight_grow_with_the_round_trip(number: int, round_trip_ms: int, rounds: int) -> None:
+    """Reads that arrive one by one get their own rounds up to the limit."""
+    node = after_round_trips(number, Get(b"k"), round_trip_ms)
+    reads = [begin(node, Get(b"k")) for _ in range(40)]
+    sent = [type(message) for to, shard, message in node.network.sent if shard == SHARD and to != 3]
+    assert [Heartbeat if number == 1 else ReadIndexRequest] * rounds == sent
+    node.nodes.run()
+    assert {GetResult} == {type(read.result) for read in reads}
+
+
+def test_queueing_does_not_raise_the_limit() -> None:
+    """One short round trip in each period keeps the limit low, however long the others take."""
+    limit = InFlightLimit(batches_min=2, step_ns=NS_PER_MS)
+    for number in range(100):
+        now_ns = number * PERIOD_NS // 10
+        limit.on_round_trip(began_ns=now_ns - (1 if number % 10 == 5 else 20) * NS_PER_MS, now_ns=now_ns)
+        assert 2 == limit.batches
