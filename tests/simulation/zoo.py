@@ -45,6 +45,7 @@ from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import CallExecutor
+from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
@@ -1203,6 +1204,24 @@ def truncated_configuration_stays(patch: Patches) -> None:
 @_bug("a shard borrows quota before its lender has given it up", "shares add up to the limit at most", "quota")
 def share_lent_twice(patch: Patches) -> None:
     patch.set(quota_allocator, "next_shares", quota_shares.ideal_shares)
+
+
+# --- Redis pub/sub and scripts ----------------------------------------------------------------------------------------
+
+
+@_bug("SUBSCRIBE is confirmed before the publishers know of it", "NATS: interest spreads asynchronously", "tests")
+def subscribers_not_announced(patch: Patches) -> None:
+    patch.set(SubscriberNodes, "_announce", lambda self, ends_ns, publishers: self._on_granted(ends_ns))
+
+
+@_bug("a late list of lease holders undoes an announcement", "memcached: a stale set after an invalidation", "tests")
+def list_undoes_announcement(patch: Patches) -> None:
+    patch.set(SubscriberNodes, "_on_announcement", lambda self, holder: self._holders.add(holder))
+
+
+@_bug("a restarted grantor knows of no publisher", "a lease server without a grace period", "tests")
+def publishers_forgotten(patch: Patches) -> None:
+    original = patch.set(SubscriberNodes, "_on_metadata", lambda self: original(self) or self._publishers.clear())
 
 
 # --- Redis collections ------------------------------------------------------------------------------------------------

@@ -57,9 +57,7 @@ POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
 
 
 class SubscriberLeaseRequest(Struct, array_like=True):
-    """A request to renew or list the leases that allow nodes to have pub/sub subscribers. It goes to a grantor, which
-    is the node of one of the catalog's voters.
-    """
+    """A request to a grantor of the leases that allow nodes to have subscribers (see `subscriber_nodes`)."""
 
     grantors: list[NodeId]
     """The nodes that grant leases (those of the catalog's voters) as the sender sees them, in order."""
@@ -67,11 +65,10 @@ class SubscriberLeaseRequest(Struct, array_like=True):
 
 
 SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
-"""Renews or lists subscriber leases. A node needs such a lease to have pub/sub subscribers.
+"""With `renews`, renews the sender's lease and returns the publishers. Otherwise it returns the possible holders."""
 
-With `renews`, it renews the sender's lease and returns an empty list. Otherwise it returns the nodes that may hold a
-lease.
-"""
+ANNOUNCE_SUBSCRIBERS: Final = Rpc(129, NodeId, None, timeout_ms=1000)
+"""Adds the given node to a publisher's list of lease holders."""
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
 """Delivers messages to the receiving node's subscribers, and returns the number of deliveries. Each message is a packed

@@ -5,8 +5,11 @@ A silent node may be dead, or may still have subscribers. A lease tells the two 
 - A node has subscribers only while a majority of the *grantors*, the nodes of the catalog's voters, renews its lease.
   When the lease ends, it disconnects them.
 - A count leaves a node out only if a majority of the grantors has no lease for it. The two majorities intersect.
+- A node uses the grantors' list of lease *holders* for `LIST_NS`, and sends nothing to other nodes. The grantors remember
+  it as a *publisher*, and name it in each renewal. A renewal takes effect only when the holder has announced itself to
+  these publishers, or their lists have expired. So a list that is in use lacks no node with subscribers.
 - Grants are kept in memory, and need no leader. A grantor that has restarted, or sees other grantors than before, assumes
-  that every node has just got a lease. It responds only to nodes that see the same grantors.
+  that every node has just got a lease and a list. It responds only to nodes that see the same grantors.
 
 Caveats: a paused node disconnects its subscribers only when it runs again. A partition that begins just as a voter of the
 catalog is replaced can leave a majority of the old grantors on one side, and of the new ones on the other.
@@ -19,25 +22,24 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.gateway.redis.protocol.rpcs import SUBSCRIBER_LEASE, SubscriberLeaseRequest
+from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
-"""The interval at which a node checks its subscriber lease, and checks on commands that wait for other nodes."""
 RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
 LEASE_NS: Final[int] = 3 * NS_PER_SECOND
 """How long a lease lets a node keep its subscribers, counted from when the node sent the request for it."""
 GRANT_NS: Final[int] = 3_500 * NS_PER_MS
-"""How long a node remembers that it has granted a subscriber lease. It is `LEASE_NS` plus a tick, plus 11 % for clock
-drift.
-"""
+"""How long a grantor remembers a lease: `LEASE_NS` plus a tick, plus 11 % for clock drift."""
+LIST_NS: Final[int] = 900 * NS_PER_MS
+"""How long a list of holders is valid, counted from the request for it."""
+PUBLISHER_NS: Final[int] = NS_PER_SECOND
+"""`LIST_NS` plus 11 % for clock drift. A silent publisher delays a renewal this long, which `LEASE_NS` must allow."""
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
-"""How long a pub/sub command waits for other nodes. It outlasts a dead node's lease (`GRANT_NS`), and is below clients'
-timeouts of 5 s.
-"""
+"""How long a command waits for other nodes: longer than `GRANT_NS`, and less than clients' timeouts of 5 s."""
 
 _NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
 
@@ -61,11 +63,7 @@ class _NodesRequest:
 
 
 class SubscriberNodes:
-    """Sends messages to the nodes that may have pub/sub subscribers.
-
-    A node may have subscribers only while it holds a lease from a majority of the *grantors*: the nodes of the
-    catalog's voters. This class renews this node's lease, and grants leases to other nodes.
-    """
+    """This node's part as a holder, a grantor and a publisher."""
 
     def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
         self._env = env
@@ -76,20 +74,24 @@ class SubscriberNodes:
         self._renewal_due_ns = 0
         self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
         """The deadlines and callbacks of the subscriptions that wait for a lease."""
+        self._announcing: deque[tuple[int, int]] = deque()
+        """For each recent renewal, when it takes effect even if a publisher is silent, and when it ends."""
         self._grants: dict[NodeId, int] = {}
-        """The time at which each lease that this node has granted ends."""
-        self._granted_among: list[NodeId] = []
-        """The grantors as of the last lease request that this node answered. When they change, `_grants` may be
-        incomplete, so this node assumes that every node has just got a lease.
-        """
+        """The time at which each lease that this node has granted ends. `_publishers` has the same for lists."""
+        self._publishers: dict[NodeId, int] = {}
+        self._grantors: list[NodeId] = []
+        self._holders: set[NodeId] = set()
+        """The nodes that may have subscribers before `_list_ends_ns`."""
+        self._list_ends_ns = 0
+        self._list_due_ns = 0
+        self._announced_ns: dict[NodeId, int] = {}
+        """When each holder last announced itself here."""
         self._requests: dict[_NodesRequest, None] = {}
-        self._silent: set[NodeId] = set()
-        """The unresponsive nodes that had no lease when the grantors were last asked. While there are any, `send_once`
-        asks the grantors again at once, so that it need not wait for these nodes. A response removes a node from the
-        set.
-        """
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
+        env.rpc.serve(ANNOUNCE_SUBSCRIBERS, self._on_announcement)
+        env.node.metadata_subscribers.append(self._on_metadata)
+        self._on_metadata()
 
     # --- This node's lease --------------------------------------------------------------------------------------------
 
@@ -104,18 +106,25 @@ class SubscriberNodes:
         self.start_timer()
 
     def check_lease(self) -> None:
-        """Disconnects this node's subscribers if its lease has ended. If this node is the only grantor, it keeps them:
-        other nodes must ask it for the lease holders, and so cannot overlook its subscribers.
-        """
+        """Disconnects this node's subscribers if its lease has ended. A sole grantor needs none: it lists itself."""
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
-        if has_ended and self._has_subscribers() and self._grantors() != [self._env.node_id]:
+        if has_ended and self._has_subscribers() and self._grantors != [self._env.node_id]:
             self._disconnect_all()
 
     def _maybe_renew(self, now_ns: int) -> None:
-        """Asks the grantors for a lease, if that is due."""
         if now_ns >= self._renewal_due_ns:
             self._renewal_due_ns = now_ns + RENEW_EVERY_NS
-            self._ask_grantors(lambda _: self._on_granted(now_ns + LEASE_NS), renews=True)
+            self._ask_grantors(partial(self._announce, now_ns + LEASE_NS), renews=True)
+
+    def _announce(self, ends_ns: int, publishers: set[NodeId]) -> None:
+        """Has a renewal until `ends_ns` take effect once none of `publishers` can leave this node out."""
+
+        def on_responses(outcomes: dict[NodeId, RaftCacheError | None]) -> None:
+            if not any(outcomes.values()):
+                self._on_granted(ends_ns)
+
+        self._announcing.append((self._clock.monotonic_ns() + PUBLISHER_NS, ends_ns))
+        self._env.rpc.call_all(publishers, ANNOUNCE_SUBSCRIBERS, self._env.node_id, on_responses)
 
     def _on_granted(self, ends_ns: int) -> None:
         """Extends the lease, and confirms the subscriptions that wait for it."""
@@ -127,26 +136,25 @@ class SubscriberNodes:
 
     # --- Grantors -----------------------------------------------------------------------------------------------------
 
-    def _grantors(self) -> list[NodeId]:
-        """Returns the sorted node ids of the catalog's voters, or [] if this node belongs to no cluster."""
-        try:
-            catalog = self._env.node.require_engine().metadata.shards.get(CATALOG_SHARD)
-        except Unavailable:
-            return []
-        return [] if catalog is None else sorted([each.node for each in catalog.voters()])
+    def _on_metadata(self) -> None:
+        engine, now_ns = self._env.node.engine, self._clock.monotonic_ns()
+        if engine is not None and CATALOG_SHARD in engine.metadata.shards:
+            grantors = sorted([each.node for each in engine.metadata.shards[CATALOG_SHARD].voters()])
+            if grantors != self._grantors:
+                self._grantors = grantors
+                for node in sorted(engine.metadata.nodes):
+                    self._grants[node], self._publishers[node] = now_ns + GRANT_NS, now_ns + PUBLISHER_NS
 
-    def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool = False) -> None:
-        """Asks the grantors which nodes may hold a lease, and passes those nodes to `done`. With `renews`, it renews
-        this node's lease instead, and `done` gets an empty set. `done` is called only if a majority responds.
-        """
-        grantors = self._grantors()
+    def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool) -> None:
+        """Calls `SUBSCRIBER_LEASE`. If a majority responds, `done` gets all nodes that they name."""
+        grantors = self._grantors
         responses: list[list[NodeId]] = []
 
         def on_response(outcome: list[NodeId] | RaftCacheError) -> None:
             if not isinstance(outcome, RaftCacheError):
                 responses.append(outcome)
                 if len(responses) == len(grantors) // 2 + 1:
-                    done({holder for holders in responses for holder in holders})
+                    done({each for nodes in responses for each in nodes})
 
         for node in grantors:
             self._env.rpc.call(node, SUBSCRIBER_LEASE, SubscriberLeaseRequest(grantors, renews), on_response)
@@ -154,20 +162,16 @@ class SubscriberNodes:
     def _on_lease_request(
         self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
     ) -> None:
-        """Renews the lease of `from_node` if `request.renews`. Otherwise it responds with the possible lease holders."""
-        if request.grantors != self._grantors():
+        self._env.node.require_engine()
+        if request.grantors != self._grantors:
             raise Unavailable("the nodes disagree about the voters of the catalog")
         now_ns = self._clock.monotonic_ns()
-        if request.grantors != self._granted_among:
-            self._granted_among = request.grantors
-            for node in sorted(self._env.node.require_engine().metadata.nodes):
-                self._grants[node] = now_ns + GRANT_NS
         if request.renews:
             self._grants[from_node] = now_ns + GRANT_NS
-            done([])
+            done([each for each, ends_ns in self._publishers.items() if now_ns < ends_ns])
         else:
-            self._grants = {each: ends_ns for each, ends_ns in self._grants.items() if now_ns < ends_ns}
-            done(list(self._grants))
+            self._publishers[from_node] = now_ns + PUBLISHER_NS
+            done([each for each, ends_ns in self._grants.items() if now_ns < ends_ns or [each] == self._grantors])
 
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
@@ -176,24 +180,24 @@ class SubscriberNodes:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._env.node.require_engine()
-        request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True)
-        self._requests[request] = None
-        self._ask_grantors(partial(self._on_holders, [request]))
-        self.start_timer()
+        self._start(_NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True))
 
     def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Sends `message` to every node, at most once and in order. `done` gets the responses, or `OutcomeUnknown` on a
-        timeout. It waits for each node that may have subscribers, unless the message has definitely not arrived there.
-
-        Raises: `Unavailable` if this node belongs to no cluster.
+        """Like `query`, but sends `message` before it returns and never again, so each node gets messages in order. A
+        timeout gives `OutcomeUnknown`. A node at which the message has definitely not arrived is left out.
         """
-        request = _NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False)
-        request.missing = {*self._env.node.require_engine().metadata.nodes, self._env.node_id}
+        self._start(_NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False))
+
+    def _start(self, request: _NodesRequest) -> None:
+        nodes = self._env.node.require_engine().metadata.nodes
+        if request.begun_ns < self._list_ends_ns:
+            request.missing = set(self._holders)
+        elif not request.is_query:
+            request.missing = {*nodes, self._env.node_id}
         self._requests[request] = None
         self._send(request)
-        if request.missing & self._silent:
-            self._ask_grantors(partial(self._on_holders, [request]))
+        if request.begun_ns >= self._list_due_ns:
+            self._request_list(request.begun_ns)
         self.start_timer()
 
     def _send(self, request: _NodesRequest) -> None:
@@ -204,29 +208,32 @@ class SubscriberNodes:
             self._env.rpc.call(node, request.rpc, request.message, on_response, request.begun_ns + TIMEOUT_NS)
 
     def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
-        """Records a node's response. After an error, the request normally keeps waiting for that node. It gives the
-        node up only if a `send_once` message has definitely not arrived.
-        """
         request.in_flight.discard(node)
         if not isinstance(outcome, RaftCacheError):
             request.responses[node] = outcome
         elif request.is_query or not outcome.definite:
             return
-        self._silent.discard(node)
         request.missing.discard(node)
         self._maybe_finish(request)
 
-    def _on_holders(self, requests: list[_NodesRequest], holders: set[NodeId]) -> None:
-        """Makes `requests` wait only for `holders`, the nodes that have a lease according to the grantors. The requests
-        must have begun before the grantors were asked.
-        """
-        holders.add(self._env.node_id)
-        for request in [each for each in requests if each in self._requests]:
-            if request.is_query:
+    def _request_list(self, now_ns: int) -> None:
+        self._list_due_ns = now_ns + LIST_NS // 2
+        self._ask_grantors(partial(self._on_list, now_ns), renews=False)
+
+    def _on_announcement(self, holder: NodeId) -> None:
+        self._holders.add(holder)
+        self._announced_ns[holder] = self._clock.monotonic_ns()
+
+    def _on_list(self, asked_ns: int, holders: set[NodeId]) -> None:
+        """Makes the requests that begin before this list expires wait only for `holders`."""
+        # An announcement may have overtaken the list.
+        holders.update([each for each, at_ns in self._announced_ns.items() if at_ns >= asked_ns], [self._env.node_id])
+        self._holders, self._list_ends_ns = holders, asked_ns + LIST_NS
+        for request in [each for each in self._requests if each.begun_ns < asked_ns + LIST_NS]:
+            if request.is_query and request in self._requests:
                 request.missing = holders - set(request.responses)
                 self._send(request)
             else:
-                self._silent |= request.missing - holders
                 request.missing &= holders
             self._maybe_finish(request)
 
@@ -261,6 +268,8 @@ class SubscriberNodes:
         self.start_timer()
         self.check_lease()
         now_ns = self._clock.monotonic_ns()
+        while self._announcing and self._announcing[0][0] <= now_ns:
+            self._on_granted(self._announcing.popleft()[1])
         while self._waiting and self._waiting[0][0] <= now_ns:
             self._waiting.popleft()[1](Unavailable(_NO_MAJORITY))
         if self._waiting or self._has_subscribers():
@@ -271,5 +280,5 @@ class SubscriberNodes:
         for request in waiting:
             if now_ns - request.begun_ns >= TIMEOUT_NS and request in self._requests:
                 self._fail(request)
-        if late := [each for each in waiting if TICK_NS <= now_ns - each.begun_ns < TIMEOUT_NS]:
-            self._ask_grantors(partial(self._on_holders, late))
+        if any(TICK_NS <= now_ns - each.begun_ns < TIMEOUT_NS for each in waiting):
+            self._request_list(now_ns)

@@ -1,8 +1,8 @@
 """Keeps the pub/sub subscriptions of this node's clients, and delivers published messages to them.
 
 Rules of this file:
-- Messages bypass the Raft log. Each goes to all nodes at most once. That holds for shard channels too, so no
-  subscription has to move when a leader changes.
+- Messages bypass the Raft log. Each goes to all nodes with subscribers at most once. That holds for shard channels too,
+  so no subscription has to move when a leader changes.
 - A publisher never waits for a subscriber. A subscriber that falls `BACKLOG_BYTES_MAX` behind is disconnected.
 - Messages and keyspace events wait in one queue. They are delivered in steps (see `pacing`), one pattern or subscriber
   at a time.

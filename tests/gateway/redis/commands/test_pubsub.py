@@ -1,13 +1,18 @@
 """Messages and keyspace events between the clients of different nodes."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from raftcache.errors import Compacted
+from raftcache.gateway.redis.protocol.packing import pack
+from raftcache.gateway.redis.protocol.rpcs import PUBLISH, SUBSCRIBER_LEASE
 from raftcache.gateway.redis.state.subscriber_nodes import GRANT_NS
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
+from tests.framework.nodes.cluster import RecordedRpc
+from tests.simulation.zoo import broken
 
 
 def rest(subscriber: Wire) -> list[object]:
@@ -90,15 +95,99 @@ def test_a_node_behind_a_broken_link_is_not_left_out() -> None:
     assert not holder.closed
 
 
-def test_a_silent_node_without_subscribers_delays_one_message() -> None:
-    """Its connection stays open, as that of a paused process does."""
+def without_leases() -> RedisServers:
+    """Returns a cluster whose grantors have run long enough to know that no node has a lease."""
     servers = RedisServers()
-    here, silent = servers.nodes[3], servers.nodes[1]
-    publisher = servers.connect(here)
-    servers.nodes.lose_answers = lambda call: call.target == silent.node
+    clock = servers.nodes[1].clock
+    ended_ns = clock.monotonic_ns() + GRANT_NS
+    servers.until(lambda: clock.monotonic_ns() > ended_ns)
+    return servers
+
+
+def test_a_silent_node_without_subscribers_delays_no_message_and_gets_only_the_first() -> None:
+    """Its connection stays open, as that of a paused process does. The messages span several lists of holders."""
+    servers = without_leases()
+    silent, there, here = servers.nodes
+    publisher, sent = servers.connect(here), []
+    servers.nodes.lose_answers = lambda call: call.target == silent.node and not sent.append(call.kind)
+    servers.connect(there).call("SUBSCRIBE c")
+    for _ in range(30):
+        before_ns = here.clock.monotonic_ns()
+        assert (1, before_ns) == (publisher.call("PUBLISH c m"), here.clock.monotonic_ns())
+        servers.tick()
+    assert 1 == sent.count(PUBLISH.number)
+
+
+@pytest.mark.parametrize("fault", ["none", "broken link", "late list", "restarts"])
+def test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(fault: str) -> None:
+    """Only a publisher that cannot be told makes SUBSCRIBE wait."""
+    servers = without_leases()
+    nodes = servers.nodes
+    there, third, here = nodes
+    publisher, late = servers.connect(here), []
+
+    def delay_response(call: RecordedRpc) -> bool:
+        if fault == "late list" and call.origin is here and call.kind == SUBSCRIBER_LEASE.number:
+            on_reply, call.on_reply = call.on_reply, lambda reply: late.append(partial(on_reply, reply))
+        return False
+
+    nodes.hold_calls = delay_response
     assert 0 == publisher.call("PUBLISH c 1")
-    before_ns = here.clock.monotonic_ns()
-    assert (0, before_ns) == (publisher.call("PUBLISH c 2"), here.clock.monotonic_ns())
+    if fault == "broken link":
+        nodes.cut(here, there)
+    for node in (there, third) if fault == "restarts" else ():
+        servers.attach(node)
+    subscriber, before_ns = servers.connect(there), there.clock.monotonic_ns()
+    subscriber.call("SUBSCRIBE c")
+    has_waited = there.clock.monotonic_ns() > before_ns
+    nodes.heal()
+    for deliver in late:
+        deliver()
+    assert (1, [[b"c", b"2"]]) == (publisher.call("PUBLISH c 2"), rest(subscriber)), "missed"
+    assert (fault == "broken link") == has_waited
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "fault"),
+    [
+        ("subscribers_not_announced", "broken link"),
+        ("list_undoes_announcement", "late list"),
+        ("publishers_forgotten", "restarts"),
+    ],
+)
+def test_a_missed_message_is_caught(bug: str, fault: str) -> None:
+    """The test above fails for each build that leaves a subscriber out."""
+    with broken(bug), pytest.raises(AssertionError, match="missed"):
+        test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(fault)
+
+
+def test_messages_in_flight_stay_in_order_and_share_a_list_of_holders() -> None:
+    """The first ones leave without a list, and the others with one."""
+    servers, counts = without_leases(), []
+    subscriber, pubsub = servers.connect(servers.nodes[1]), servers.by_node[servers.nodes[3]].services.pubsub
+    subscriber.call("SUBSCRIBE c")
+    servers.nodes.calls.clear()
+    for number in range(20):
+        pubsub.publish([pack([b"", b"c", b"%d" % number])], counts.append)
+        if number % 5 == 4:
+            servers.nodes.deliver_mail()
+    assert ([[b"c", b"%d" % number] for number in range(20)], [1] * 20) == (rest(subscriber), counts)
+    kinds = [call.kind for call in servers.nodes.calls]
+    assert (2, 2 * 10 + 10) == (kinds.count(SUBSCRIBER_LEASE.number), kinds.count(PUBLISH.number))
+
+
+def test_a_publisher_behind_a_broken_link_costs_no_subscriber_its_connection() -> None:
+    """Every renewal of the lease waits for the publisher's list to expire."""
+    servers = RedisServers()
+    here, _, there = servers.nodes
+    publisher, holder = servers.connect(here), servers.connect(there)
+    holder.call("SUBSCRIBE c")
+    servers.nodes.cut(here, there)
+    for _ in range(70):
+        publisher.call("PUBLISH c m")
+        servers.tick()
+    assert not holder.closed
 
 
 @pytest.mark.parametrize(("count", "receivers"), [(1, 1), (3, 0)])
