@@ -4,12 +4,11 @@ reference, which compiled classes do not allow.
 
 import os
 import select
-import socket
 import subprocess
 import sys
 import weakref
-from contextlib import suppress
 from importlib.util import find_spec
+from io import FileIO
 from pathlib import Path
 
 from raftcache.errors import InvalidRequest
@@ -18,8 +17,9 @@ from raftcache.gateway.redis.protocol.packing import pack, unpack
 
 
 class LuaProcess:
-    """Starts the child process that runs Lua scripts, and exchanges messages with it over a socket. The process exits
-    when the socket closes, so it also ends when the node is killed.
+    """Starts the child process, and exchanges messages with it over two pipes. The process exits when they close.
+
+    A socket would cost more: reading from one also wakes a peer that waits for the response.
     """
 
     def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
@@ -31,50 +31,60 @@ class LuaProcess:
         command = [sys.executable, "-I", "-S", str(program), str(packages), str(cpu_ms), str(memory_bytes)]
         # The rest of the environment may hold secrets.
         environment = {name: value for name, value in os.environ.items() if name == "LD_LIBRARY_PATH"}
-        self._socket, theirs = socket.socketpair()
-        with theirs:
+        ours, theirs = os.pipe()
+        self._output = FileIO(ours)
+        with FileIO(theirs, "w"):
             self._process = subprocess.Popen(
-                command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=environment, start_new_session=True
+                [*command, str(theirs)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[theirs],
+                env=environment,
+                start_new_session=True,
             )
-        self._end = weakref.finalize(self, _kill, self._process, self._socket)
-        self._socket.setblocking(False)
-        self._poll = select.poll()
-        self._unsent = memoryview(b"")
+        self._end = weakref.finalize(self, _kill, self._process, self._output)
+        assert self._process.stdin is not None
+        self._input = self._process.stdin.fileno()
+        os.set_blocking(self._input, False)
+        self._readable, self._writable = select.poll(), select.poll()
+        self._readable.register(ours, select.POLLIN)
+        self._writable.register(self._input, select.POLLOUT)
+        self._unsent: bytes | memoryview = b""
         self._received = bytearray()
 
     def send(self, message: list[bytes]) -> None:
-        """Queues a message for the Lua process; later calls of `receive` write it to the socket.
+        """Begins to write a message for which the process waits. `receive` writes the rest. Raises: `OSError`."""
+        self._write(pack(message))
 
-        Call it only after the process has responded to the previous message, because any unsent bytes are replaced.
-        """
-        self._unsent = memoryview(pack(message))
+    def _write(self, data: bytes | memoryview) -> None:
+        size = os.write(self._input, data)
+        self._unsent = memoryview(data)[size:] if size < len(data) else b""
 
     def receive(self) -> list[bytes] | None:
-        """Writes more of the queued message, and waits about a millisecond for the process. Returns its next message,
-        or None if that has not arrived completely.
+        """Returns the process's next message, or None if that is not complete after about a millisecond.
 
-        Raises: `ConnectionError` if the process has ended; `BatchTooLarge` for a message above `message_bytes_max`.
+        Raises: `OSError` if the process has ended; `BatchTooLarge` for a message above `message_bytes_max`.
         """
-        try:
-            if self._unsent:
-                with suppress(BlockingIOError):
-                    self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
-            self._poll.register(self._socket, select.POLLOUT if self._unsent else select.POLLIN)
-            if not self._poll.poll(1) or self._unsent:
-                return None
-            data = self._socket.recv(1 << 16)
-        except BlockingIOError:
+        if self._unsent:
+            if self._writable.poll(1):
+                self._write(self._unsent)
             return None
-        if not data:
-            raise ConnectionResetError
-        self._received.extend(data)
+        message = self._take_message() if self._received else None
+        if message is None and self._readable.poll(1):
+            if not (data := self._output.read(1 << 16)):
+                raise BrokenPipeError
+            self._received += data
+            return self._take_message()
+        return message
+
+    def _take_message(self) -> list[bytes] | None:
         size = int.from_bytes(self._received[:4], "little")
         check_reply_bytes(size, self._message_bytes_max)
         if len(self._received) < 4 + size:
             return None
-        del self._received[:4]
-        message, self._received = bytes(self._received), bytearray()
-        return unpack(message)
+        data = bytes(memoryview(self._received)[4 : 4 + size])
+        del self._received[: 4 + size]
+        return unpack(data)
 
     def end(self) -> int:
         """Kills the process unless it has already exited, and returns its exit status."""
@@ -82,7 +92,6 @@ class LuaProcess:
         return self._process.wait()
 
 
-def _kill(child: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
-    child.kill()
-    child.wait()
-    connection.close()
+def _kill(child: "subprocess.Popen[bytes]", output: FileIO) -> None:
+    with child, output:
+        child.kill()

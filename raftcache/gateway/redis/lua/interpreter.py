@@ -2,7 +2,7 @@
 
 No time limit could be enforced inside the node, because Lua's hooks do not interrupt a string pattern, a sort or the
 compiler. Lua 5.1 also has known crashes, and gets no more fixes. A process can be killed, which costs only one script.
-The price is a round trip over a socket for each command that a script calls, which `speculation` saves where it can.
+The price is a round trip over pipes for each command that a script calls, which `speculation` saves where it can.
 
     node ── source, protocol, number of keys, keys, arguments ──► process     (source alone: only compile it)
          ◄── a request: `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)

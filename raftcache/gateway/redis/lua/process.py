@@ -1,11 +1,11 @@
-"""The program of the child process, which runs Lua scripts until the socket on its standard input closes.
+"""The program of the child process, which runs Lua scripts until its standard input closes.
 
-Its arguments are the directory that contains `lupa`, the CPU time per script in milliseconds, and the memory limit in
-bytes. Lua reads and writes the messages itself (`sandbox.lua`), so no Python object ever enters it. The kernel enforces
-the time limit.
+Its arguments are the directory that contains `lupa`, the CPU time per script in milliseconds, the memory limit in
+bytes, and the file descriptor for its messages. Lua reads and writes the messages itself (`sandbox.lua`), so no Python
+object ever enters it. The kernel enforces the time limit.
 
 A script that exploits a bug in Lua controls this process. A seccomp filter leaves it nothing but its own memory and its
-socket. This file imports only the standard library.
+pipes. This file imports only the standard library.
 """
 
 import ctypes
@@ -43,7 +43,7 @@ BPF_LOAD, BPF_JUMP_IF_EQUAL, BPF_RETURN = 0x20, 0x15, 0x06
 CALL_OFFSET, ARCHITECTURE_OFFSET = 0, 4
 
 
-def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
+def main(packages: str, cpu_ms: int, memory_bytes: int, output: int) -> None:
     """Creates the Lua sandbox, restricts this process, and serves scripts for ever. SIGPROF enforces `cpu_ms`."""
     sys.path.append(packages)
     lua = importlib.import_module("lupa.lua51").LuaRuntime(
@@ -54,10 +54,10 @@ def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
     # Error messages show the name of the chunk, which must not be a path of the server.
     with open(directory + b"/sandbox.lua", "rb") as sandbox:
         serve_one = lua.execute(sandbox.read(), directory, seed, name="=sandbox")
-    # Standard output is /dev/null until now, so that nothing that prints at the start reaches the socket.
+    # Standard output is /dev/null until now, so that nothing that prints at the start reaches the node.
     lua.execute("io.flush()")
     os.dup2(1, 2)  # An exploit must not write to the node's log.
-    os.dup2(0, 1)
+    os.dup2(output, 1)
     # These limits hold even without seccomp: no new file, socket or process, and no core dump.
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
@@ -106,4 +106,4 @@ def _prctl(*arguments: int) -> int:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    main(sys.argv[1], *map(int, sys.argv[2:]))
