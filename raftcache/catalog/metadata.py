@@ -27,7 +27,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
-from raftcache.catalog.placement import Locality, place_groups, voters_possible
+from raftcache.catalog.placement import Locality, place_groups, shards_to_cover, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
 from raftcache.catalog.settings import DEFAULTS, ClusterSettings, non_default_values, with_changed_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
@@ -344,18 +344,18 @@ def divide_slots(shards: int) -> list[tuple[Slot, Slot]]:
 def initial_metadata(
     cluster: ClusterId,
     nodes: list[NodeMetadata],
-    shards: int,
+    shards: int | None,
     session_limits: dict[str, int] | None = None,
     *,
     feature_level: int = BASE,
     replicas: int = DEFAULTS.replicas,
 ) -> ClusterMetadata:
     """Returns the metadata of a new cluster. It has the catalog and `shards` data shards, each with `replicas` voters,
-    or as many as the nodes allow.
+    or as many as the nodes allow. `shards` defaults to `shards_to_cover`.
 
     Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
-    if not 1 <= shards <= SHARDS_MAX:
+    if shards is not None and not 1 <= shards <= SHARDS_MAX:
         raise InvalidRequest(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
     if not nodes:
         raise InvalidRequest("init needs at least one node")
@@ -364,10 +364,15 @@ def initial_metadata(
     ordered = sorted(nodes, key=lambda node: node.node)
     localities = {node.node: node.locality for node in ordered}
     voters = voters_possible(localities, replicas)
+    fewest = shards_to_cover(nodes=len(nodes), voters=voters)
+    shards = shards or fewest
     if any(any(locality) for locality in localities.values()):
         groups = place_groups(localities, groups=shards + 1, voters=voters)
     else:
         groups = [[ordered[(number + k) % len(ordered)].node for k in range(voters)] for number in range(shards + 1)]
+    if shards >= fewest and len({node for group in groups[1:] for node in group}) < len(nodes):
+        # The catalog must not take the place of a node's only data shard.
+        groups[1:] = place_groups(localities, groups=shards, voters=voters)
     next_replica = 1
     placed: dict[ShardId, ShardMetadata] = {}
     for number, ranges in enumerate([(), *[(pair,) for pair in divide_slots(shards)]]):

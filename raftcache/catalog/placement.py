@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from raftcache.ids import NodeId
+from raftcache.ids import SHARDS_MAX, NodeId
 
 
 class Locality(NamedTuple):
@@ -136,6 +136,11 @@ def voters_possible(localities: Mapping[NodeId, Locality], wanted: int) -> int:
         if choose_more_nodes(localities, candidates, beside=(), voters=voters, cluster=localities.values()):
             return voters
     return min(wanted, 3, count_hosts(localities))
+
+
+def shards_to_cover(*, nodes: int, voters: int) -> int:
+    """Returns the fewest shards that give each node a replica. More shards would only make a node's batches smaller."""
+    return min(-(-nodes // voters), SHARDS_MAX)
 
 
 def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: int) -> list[list[NodeId]]:

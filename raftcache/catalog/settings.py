@@ -158,7 +158,7 @@ class ClusterSettings:
         default=True,
         metadata=_declare(
             "split",
-            description="Whether shards are split automatically: by size, by load, and for nodes that lead none.",
+            description="Whether shards are split automatically: by size, by load, and for nodes that hold none.",
         ),
     )
     split_size_bytes: int = field(

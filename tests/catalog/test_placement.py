@@ -34,6 +34,24 @@ def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
     assert {12 // hosts} == set(Counter(shard.replicas[0].node for shard in plan.shards.values()).values())
 
 
+@pytest.mark.parametrize(
+    ("count", "replicas", "shards"), [(1, 3, 1), (2, 3, 1), (3, 3, 1), (4, 3, 2), (6, 3, 2), (5, 5, 1), (3, 1, 3)]
+)
+def test_default_is_the_fewest_shards_that_give_each_node_one(count: int, replicas: int, shards: int) -> None:
+    """The number of shards follows from the nodes and the replica count, and no node holds only the catalog."""
+    unlabelled = [replace(each, host="", zone="") for each in entries(count, 1)]
+    plan = initial_metadata(ClusterId(1), unlabelled, None, replicas=replicas)
+    assert shards == len(plan.owners())
+    assert set(plan.nodes) == {placed.node for shard in plan.owners() for placed in plan.shards[shard].replicas}
+
+
+@pytest.mark.parametrize(("hosts", "processes"), [(1, 4), (2, 4), (3, 2), (3, 8), (6, 4), (9, 1)])
+def test_each_process_of_a_host_holds_one_shard_by_default(hosts: int, processes: int) -> None:
+    """The labels of hosts and zones leave no node without a data shard, and give none two."""
+    plan = initial_metadata(ClusterId(1), entries(hosts, processes), None)
+    assert sorted(plan.nodes) == sorted(each.node for shard in plan.owners() for each in plan.shards[shard].replicas)
+
+
 def test_nodes_of_one_host_serve_every_key() -> None:
     """Two nodes on one host get one shard each by default, and serve every key."""
     nodes = InProcessCluster(2, init=False)

@@ -1006,7 +1006,7 @@ class InitRequest(_message.Message):
     ADMIN_PASSWORD_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     shards: _builtins.int
-    """The number of shards. 0 means one for each node."""
+    """The number of shards. 0 means the fewest that give each node a replica."""
     for_restore: _builtins.bool
     """Whether the cluster refuses clients until a backup is restored into it, or the restore job is cancelled."""
     admin: _builtins.str

@@ -59,7 +59,7 @@ def place_children(
             eligible = own
         peers = {placed.node for shard in lasting if shard.on_node(nodes[0]) for placed in shard.replicas}
         while len(nodes) < len(own):
-            # Of nodes with equally many replicas, one that leads nothing goes last: a later split will give it a leader.
+            # Of nodes with equally many replicas, one that leads nothing goes last: a later split may give it a leader.
             # Then the leader's peers go first, because the messages of all shards between two nodes share their frames.
             ranks = {node: 4 * replicas[node] + 2 * (not leaders[node]) + (node not in peers) for node in eligible}
             node = choose_node(localities, ranks, beside=nodes)

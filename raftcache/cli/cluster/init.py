@@ -48,14 +48,13 @@ SIGN_IN_HINT = (
     "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
 )
 """The advice for an `init` whose credentials a node has refused."""
-FEW_SHARDS_NOTE = "It will split its shards until each node leads one; `raftcache cluster set split off` prevents that."
-"""The note that is printed when the new cluster has fewer shards than nodes."""
+FEW_SHARDS_NOTE = "It will split its shards until each node holds one; `raftcache cluster set split off` prevents that."
 
 
 @click.command()
 @click.argument("addresses", metavar="[PEER_ADDRESS]...", nargs=-1)
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
-@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: one for each node]")
+@click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: nodes / replicas]")
 @click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
 @click.option("--admin", "admin_name", metavar="NAME", help="Add this first admin, and switch access control on.")
@@ -84,7 +83,7 @@ def init(
 
     \b
     raftcache init --endpoint 10.0.0.1:7400 --peers 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
-    raftcache init --peers 127.0.0.1:7401 --shards 1       one node: no fault tolerance
+    raftcache init --peers 127.0.0.1:7401       one node: no fault tolerance
     raftcache init --peers n1:7401,n2:7401,n3:7401 --admin ada --token-file /var/lib/raftcache/admin.token
 
     The cluster splits its shards by itself as it gets more nodes, data or load, and never merges them.
@@ -126,7 +125,7 @@ def init(
         lines.append(f"Access control is on: `raftcache auth login --user {admin_name}` signs you in.")
     if for_restore:
         lines.append("It refuses clients until `raftcache backup restore` has ended.")
-    if shards is not None and cluster is not None and shards < len(cluster.nodes):
+    if cluster is not None and sum(len(each.replicas) for each in cluster.shards if each.ranges) < len(cluster.nodes):
         lines.append(FEW_SHARDS_NOTE)
     show(output, "init", {"cluster": str(identity), "made": True}, "\n".join(lines))
 

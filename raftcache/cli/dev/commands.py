@@ -22,6 +22,7 @@ from types import FrameType
 
 import click
 
+from raftcache.catalog.placement import shards_to_cover
 from raftcache.catalog.settings import parse_replica_count
 from raftcache.cli.dev import logs as dev_logs
 from raftcache.cli.dev.lock import locked
@@ -55,9 +56,7 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 
 @click.group(invoke_without_command=True, subcommand_metavar="[COMMAND]")
 @click.option("--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes.  [default: 3, or one per replica]")
-@click.option(
-    "--shards", type=click.IntRange(1, DEV_SHARDS_MAX), help="Number of shards.  [default: one for each node]"
-)
+@click.option("--shards", type=click.IntRange(1, DEV_SHARDS_MAX), help="Number of shards.  [default: nodes / replicas]")
 @click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
 @click.option(
     "--data-dir",
@@ -102,7 +101,7 @@ def dev(
     not a terminal, one line of JSON says that the cluster is ready.
 
     \b
-    raftcache dev                              three nodes, three shards, temporary data
+    raftcache dev                              three nodes, one shard, temporary data
     raftcache dev --data-dir ./mycluster       keeps the data; the same command starts from it again
     raftcache dev --detach --random-ports      for scripts and tests
     raftcache dev --replicas 5                 five nodes, of which two may fail
@@ -253,7 +252,7 @@ def _new_cluster(options: DevOptions) -> DevCluster:
             tag=options.tag,
             directory=Path(),
             ephemeral=options.data_dir is None,
-            shards=options.shards or count,
+            shards=options.shards or shards_to_cover(nodes=count, voters=options.replicas or 3),
             nodes=[dev_cluster.new_node(number, triple) for number, triple in enumerate(ports, 1)],
         )
     cluster.settings = options.settings

@@ -49,14 +49,9 @@ class AutoSplitter:
         finding them costs a leader some milliseconds.
         """
 
-    def run_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int, *, is_balanced: bool) -> bool:
-        """Submits the next split if one is due, and returns whether one is running or expected soon.
-
-        `cluster` is the balancer's view of `metadata`, `passed_ms` the time since the last round, and `is_balanced`
-        says that the balancer had nothing to do in that round.
-        """
+    def run_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> bool:
+        """Submits the next split if one is due, and returns whether one is running or expected soon."""
         seen, now_ms = self._seen, self._env.clock.wall_ms()
-        seen.is_balanced = is_balanced
         seen.record_round(metadata, cluster, passed_ms)
         plan = plan_split(metadata, cluster, seen, now_ms)
         for reason in plan.notices:

@@ -21,13 +21,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.auto_split import AutoSplitter
 from raftcache.controller.balancer.cluster_stats import ClusterStats
-from raftcache.controller.balancer.cluster_view import (
-    BalancerBlocked,
-    CancelMove,
-    MoveReplica,
-    NodeHealth,
-    PreferLeader,
-)
+from raftcache.controller.balancer.cluster_view import BalancerBlocked, CancelMove, MoveReplica, PreferLeader
 from raftcache.controller.balancer.convert import (
     BY_PLANNER,
     apply_decisions,
@@ -104,10 +98,6 @@ class Balancer:
         self._metadata = metadata
         self._stats = ClusterStats(away_ms)
         self.splits = AutoSplitter(env, metadata, self._stats)
-        self._is_balanced = False
-        """Whether the last round found nothing to do although nothing held it back: no job was open, no operator was
-        active, and every node was `STEADY` or `DEAD`.
-        """
         self._passed_ms = 0
         """The time since the last balancing round began."""
         self._in_round = False
@@ -167,11 +157,7 @@ class Balancer:
             last_resorts(stats), blocked, reported_space(stats), failing, snapshot_failures(stats)
         )
         self._busy = any(shard.moving is not None for shard in view.shards)
-        is_splitting = self.splits.run_round(metadata, view, passed_ms, is_balanced=self._is_balanced)
-        view = replace(view, is_splitting=is_splitting)
-        is_steady = all(node.health in (NodeHealth.STEADY, NodeHealth.DEAD) for node in view.nodes.values())
-        is_free = is_steady and not operator_active and not metadata.open_jobs()
-        self._is_balanced = is_free and (self._is_balanced or not is_splitting)
+        view = replace(view, is_splitting=self.splits.run_round(metadata, view, passed_ms))
         self._env.scheduler.call_soon(partial(self._plan_slice, _Plan(metadata, plan(view))))
 
     def _plan_slice(self, planned: _Plan) -> None:
@@ -196,7 +182,7 @@ class Balancer:
                 self._env.observer.event("balancer_blocked", reason=reason)
         self.notices, self._in_round = planned.notices, bool(planned.steps)
         if planned.steps:
-            self._busy, self._is_balanced = True, False
+            self._busy = True
             now_ms = self._env.clock.wall_ms()
             transform = partial(apply_decisions, steps=planned.steps, seen=planned.seen, now_ms=now_ms)
             self._metadata.update(transform, partial(self._on_written, planned))

@@ -2,7 +2,7 @@
 
     size    the shard holds more than the setting `split.size`
     load    the shard has long had much more than one node's share of the requests, and its leader is busy
-    nodes   a node leads no shard, and the balancer cannot change that
+    nodes   there are too few shards for each node to hold one
 
 Rules of this file:
 - the functions are pure. Failures and cancels are read from the job history, so the catalog's next leader respects them;
@@ -20,6 +20,7 @@ from raftcache.catalog.changes.split import check_split
 from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import Job, JobState, SplitSpec
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.placement import shards_to_cover
 from raftcache.config.quantities import MIB, format_size
 from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth, ShardView
 from raftcache.controller.balancer.convert import BY_PLANNER
@@ -51,10 +52,6 @@ RECORDS_MIN: Final = 1_000
 """A small shard with fewer records than this is split at its middle slot: it has too little data to show a better
 point.
 """
-SHARDS_PER_NODE_MAX: Final = 2
-"""The balancer splits a shard when a node has none to lead, but only up to this many shards per node. Beyond that, the
-node is idle for some reason other than too few shards.
-"""
 LOAD_SHARDS_PER_NODE_MAX: Final = 8
 """Once the cluster has this many shards per node, hot shards are no longer split. A moving hot spot would otherwise add
 shards without end, and each shard costs throughput permanently.
@@ -81,9 +78,6 @@ class SplitObservations:
     """How long each currently hot shard has been hot."""
     points: dict[ShardId, SplitPoints] = field(default_factory=dict)
     """The recent split points of the shards that `SplitPlan.to_measure` has named."""
-    is_balanced: bool = False
-    """Whether the balancer's last round found nothing to do, although no job, operator or unsteady node held it back.
-    """
 
     def record_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> None:
         """Updates `all_healthy_ms` and `hot_ms`. `passed_ms` is the time since the previous round."""
@@ -122,7 +116,7 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
     open_jobs = metadata.open_jobs()
     plan.is_pending = any(isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING for job in open_jobs)
     receivers = _receivers(cluster)
-    idle = _idle_nodes(cluster, seen, receivers)
+    idle = _idle_nodes(metadata, cluster, receivers)
     is_paused, backed_off = _pauses(metadata, now_ms)
     candidates = _candidates(cluster, seen, idle)
     divisible = _divisible(metadata, [each for each in candidates if each[0].shard not in backed_off], seen, plan)
@@ -152,7 +146,7 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
         placement = place_children(metadata, metadata.shards[shard.shard], eligible)
         if placement is None:
             obstacle = "too few hosts are active and have disk space for a copy of it"
-        elif trigger is SplitTrigger.NODES and not any(nodes[0] in idle for nodes in placement):
+        elif trigger is SplitTrigger.NODES and not any(node in idle for nodes in placement for node in nodes):
             return plan
     if obstacle:
         if trigger is not SplitTrigger.NODES:
@@ -201,19 +195,13 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
     ]
 
 
-def _idle_nodes(cluster: ClusterView, seen: SplitObservations, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the nodes among `receivers` that lead no shard, and so justify a split.
-
-    With at least one shard per receiver, balancing may still give each node one to lead. The list is then empty until
-    the balancer has finished.
-    """
+def _idle_nodes(metadata: ClusterMetadata, cluster: ClusterView, receivers: list[NodeId]) -> list[NodeId]:
+    """Returns the `receivers` that hold no data shard, unless there are enough shards for the balancer to move one."""
     shards, settings = _data_shards(cluster), cluster.settings
-    if not (settings.balance and settings.balance_leaders) or len(shards) >= SHARDS_PER_NODE_MAX * len(receivers):
+    needed = shards_to_cover(nodes=len(receivers), voters=metadata.voters_per_shard())
+    if not (settings.balance and settings.balance_leaders) or len(shards) >= needed:
         return []
-    if len(shards) >= len(receivers) and not seen.is_balanced:
-        return []
-    leaders = {shard.voters[0] for shard in shards}
-    return sorted(node for node in receivers if node not in leaders)
+    return sorted(set(receivers).difference(*[shard.voters for shard in shards]))
 
 
 def _candidates(
@@ -232,7 +220,7 @@ def _candidates(
 
 
 def _weight(shard: ShardView) -> tuple[int, int, int]:
-    """Returns `(request rate, bytes, slots)`, the sort key for choosing the shard to split when a node leads none. A
+    """Returns `(request rate, bytes, slots)`, the sort key for choosing the shard to split when a node holds none. A
     small rate or size counts as 0.
     """
     load = shard.load if shard.load >= SMALL_LOAD else 0
@@ -358,7 +346,7 @@ def _describe_reason(cluster: ClusterView, shard: ShardView, trigger: SplitTrigg
         return (
             f"it gets {shard.load} of {total} requests/s, and node {leader.name} uses {leader.cpu_percent}% of a core"
         )
-    return f"node {cluster.nodes[idle[0]].name} leads no shard"
+    return f"node {cluster.nodes[idle[0]].name} holds no shard"
 
 
 def _describe_need(metadata: ClusterMetadata, shard: ShardView, trigger: SplitTrigger) -> str:

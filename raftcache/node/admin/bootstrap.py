@@ -22,7 +22,7 @@ from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.catalog.settings import DEFAULTS, parse_replica_count
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InitInProgress, InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
+from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
@@ -65,7 +65,7 @@ class ClusterBootstrap:
     ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        `shards` is the number of shards; 0 means one for each node. `replicas` is the
+        `shards` is the number of shards; 0 means the fewest that give each node a replica. `replicas` is the
         replica count; 0 means three. With `for_restore` the cluster refuses clients until a backup is restored into it.
         With `admin`, its initial metadata has that user and access control on, so no node is ever a member without them.
 
@@ -221,11 +221,10 @@ class ClusterBootstrap:
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
-        shards = shards or min(len(members), SHARDS_MAX)
         plan = initial_metadata(
             cluster,
             entries,
-            shards,
+            shards or None,
             session_limits(self._node.env.settings.limits),
             feature_level=level,
             replicas=replicas,

@@ -9,7 +9,7 @@ from raftcache.catalog.changes.replica_count import shards_to_resize
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
 from raftcache.catalog.node_identity import NodeIdentity
-from raftcache.catalog.placement import missing_label
+from raftcache.catalog.placement import missing_label, shards_to_cover
 from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD
@@ -69,8 +69,8 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     if obstacle := _balance_obstacle(found, listed, metadata):
         return f"balance gives it no replicas, because {obstacle}"
     wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
-    shards, nodes = len(metadata.owners()), len(metadata.remaining_localities())
-    if metadata.settings.split and metadata.settings.balance_leaders and shards < nodes:
+    needed = shards_to_cover(nodes=len(metadata.remaining_localities()), voters=metadata.voters_per_shard())
+    if metadata.settings.split and metadata.settings.balance_leaders and len(metadata.owners()) < needed:
         return f"it holds no replicas yet, and a shard is split to give it a share after {wait}"
     return f"it holds no replicas yet, and balance begins to move its share to it after {wait}"
 

@@ -272,7 +272,14 @@ def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
     assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
-    assert "will split its shards" in said
+    assert "will split its shards" not in said
+
+
+def test_init_says_that_too_few_shards_will_be_split(run: Run, admin: FakeAdmin) -> None:
+    """The note appears if the shards have fewer replicas than there are nodes."""
+    admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
+    admin.clusters[0].nodes.add(node=99, name="n4", alive=True)
+    assert "will split its shards" in run("init", "--endpoint", admin.address, "b:1", "--shards", "1").stdout
 
 
 def test_init_leaves_the_shards_to_the_nodes_and_warns_of_one_host(run: Run, admin: FakeAdmin) -> None:

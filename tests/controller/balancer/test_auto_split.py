@@ -20,22 +20,23 @@ def leaders(nodes: InProcessCluster) -> Counter[int]:
 
 
 @pytest.mark.slow
-def test_cluster_splits_by_itself_until_each_node_that_joined_leads_a_shard() -> None:
-    """Three nodes with three shards grow to six with six, by three splits and without a replica move."""
+def test_cluster_splits_by_itself_until_each_node_that_joined_holds_a_shard() -> None:
+    """Three nodes with one shard grow to nine with three, by two splits and without a replica move."""
     assert DEFAULTS.split
-    nodes = cluster("balance.after 1s", "split on", shards=3, spares=0)
-    for node in [nodes.add() for _ in range(3)]:
+    nodes = cluster("balance.after 1s", "split on", spares=0)
+    for node in [nodes.add() for _ in range(6)]:
         assert "a shard is split" in str(administer(nodes, nodes[1].administration.node_join(node.address)))
     keys = [b"key-%d" % number for number in range(20)]
     for key in keys:
         nodes.put(nodes[1], key, key)
-    nodes.until(lambda: len(leaders(nodes)) == 6, "a leader on each node")
+    nodes.until(lambda: len(leaders(nodes)) == 3, "three leaders")
     nodes.tick(30)
-    assert [("split", JobState.DONE)] * 3 == [(job.kind, job.state) for job in planned(nodes)]
-    assert dict.fromkeys(range(1, 7), 1) == leaders(nodes)
-    assert "node n4 leads no shard" == nodes[1].observer.of("job_submitted")[0]["reason"]
-    assert [True] * 3 == ["paused_ms" in event for node in nodes for event in node.observer.of("split_opened")]
-    assert 6 == sample_node(nodes[6].server, Mock(status=list), 0).cluster_shards
+    assert [("split", JobState.DONE)] * 2 == [(job.kind, job.state) for job in planned(nodes)]
+    owners = nodes[1].engine.metadata.owners()
+    assert [1] * 9 == [sum(node.engine.local(shard) is not None for shard in owners) for node in nodes]
+    assert "node n4 holds no shard" == nodes[1].observer.of("job_submitted")[0]["reason"]
+    assert [True] * 2 == ["paused_ms" in event for node in nodes for event in node.observer.of("split_opened")]
+    assert 3 == sample_node(nodes[6].server, Mock(status=list), 0).cluster_shards
     reads = [nodes.get(nodes[6], key) for key in keys]
     nodes.tick(3)
     assert keys == [read.result.entry.value for read in reads]

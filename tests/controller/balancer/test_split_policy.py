@@ -37,7 +37,7 @@ def spread(total: int, lo: int = 0, hi: int = SLOT_COUNT) -> dict[int, int]:
 class Cluster:
     """A cluster whose bytes and requests per slot the test sets, and whose splits end when the test says so."""
 
-    def __init__(self, nodes: int = 3, shards: int = 3, *, seed: int = 0, zones: int = 0) -> None:
+    def __init__(self, nodes: int = 3, shards: int | None = 3, *, seed: int = 0, zones: int = 0) -> None:
         self._ids = random.Random(seed).sample(range(1, 1_000), 50) if seed else list(range(1, 50))
         self._zones = zones
         self.metadata = initial_metadata(ClusterId(1), [self._entry(n) for n in range(nodes)], shards)
@@ -220,36 +220,45 @@ def test_load_that_a_split_would_not_relieve_causes_none(loads: dict[int, int], 
     ("seed", "zones", "loaded"), [(0, 0, False), (1, 0, True), (2, 3, False), (3, 3, True), (4, 0, False)]
 )
 def test_three_nodes_grow_to_six_with_equal_shares_and_no_moves(seed: int, zones: int, loaded: bool) -> None:
-    """Each shard is halved once, each node leads one and holds three, and the balancer has nothing left to do."""
-    cluster = Cluster(seed=seed, zones=zones)
+    """The shard is halved once, each node holds one half, and the balancer has nothing left to do."""
+    cluster = Cluster(shards=None, seed=seed, zones=zones)
     if loaded:
         cluster.sizes, cluster.loads = spread(600 * MIB), spread(30_000)
     assert [] == cluster.settle()
     cluster.join(3)
-    assert ["leads no shard" in reason for reason in cluster.settle()] == [True] * 3
+    assert ["holds no shard" in reason for reason in cluster.settle()] == [True]
     shards = cluster.view().shards[1:]
-    assert all(abs(shard.slots - SLOT_COUNT / 6) < 20 for shard in shards)
-    assert dict.fromkeys(cluster.metadata.nodes, 1) == Counter(shard.voters[0] for shard in shards)
-    assert dict.fromkeys(cluster.metadata.nodes, 3) == Counter(node for shard in shards for node in shard.voters)
+    assert all(abs(shard.slots - SLOT_COUNT / 2) < 20 for shard in shards)
+    assert dict.fromkeys(cluster.metadata.nodes, 1) == Counter(node for shard in shards for node in shard.voters)
     assert 2 == len({frozenset(shard.voters) for shard in shards}), "each node has only two peers"
     assert [] == [decision for decision in plan(cluster.view()) if decision is not None]
 
 
 def test_new_node_shares_the_busiest_shard_that_can_be_divided() -> None:
     """A shard with one hot slot is passed over without a notice."""
-    cluster = Cluster()
+    cluster = Cluster(9)
     cluster.loads = {7: 50_000} | spread(5_120, 6144, 10240) | spread(10_240, 12288)
     cluster.join(1)
     assert (3, []) == (cluster.next_split().spec.shard, cluster.plan.notices)
 
 
-def test_balancer_goes_first_if_there_are_enough_shards() -> None:
-    """With a shard for each node, a node that leads none causes a split only once the balancer has given up."""
-    cluster = Cluster(3, 4)
-    cluster.join(1)
+@pytest.mark.parametrize(("nodes", "joining"), [(1, 1), (1, 2), (3, 0), (4, 2), (7, 1)])
+def test_no_shard_is_split_while_there_is_a_replica_for_each_node(nodes: int, joining: int) -> None:
+    """A node that leads nothing causes no split, nor does one to which a shard can grow or move."""
+    cluster = Cluster(nodes, None)
+    cluster.join(joining)
     assert ([], False) == (cluster.settle(), cluster.plan.is_pending)
-    cluster.seen.is_balanced = True
-    assert ["node n4 leads no shard"] == cluster.settle()
+
+
+@pytest.mark.parametrize("zones", [0, 3])
+@pytest.mark.parametrize(("nodes", "joining"), [(3, 1), (3, 2), (3, 9), (6, 1), (6, 3)])
+def test_grown_cluster_has_as_many_shards_as_a_new_one(nodes: int, joining: int, zones: int) -> None:
+    """Splits end at the number that `init` would choose, and each node then holds a shard."""
+    cluster = Cluster(nodes, None, seed=nodes + joining, zones=zones)
+    cluster.join(joining)
+    cluster.settle()
+    assert len(Cluster(nodes + joining, None).metadata.owners()) == len(cluster.metadata.owners())
+    assert set(cluster.metadata.nodes) == {node for shard in cluster.view().shards[1:] for node in shard.voters}
 
 
 @pytest.mark.parametrize(
@@ -257,7 +266,7 @@ def test_balancer_goes_first_if_there_are_enough_shards() -> None:
 )
 def test_node_that_would_get_no_shard_causes_no_split(hindrance: str) -> None:
     """A new node causes no split if shards are placed by hand, or if it should not get one."""
-    cluster = Cluster(zones=3)
+    cluster = Cluster(shards=1, zones=3)
     cluster.join(1)
     if hindrance.startswith("balance"):
         cluster.set(hindrance, "off")

@@ -380,7 +380,7 @@ def test_cancelling_too_late_finishes_the_change() -> None:
 @pytest.mark.slow
 def test_leader_with_old_metadata_begins_nothing() -> None:
     """A leader that missed the cancellation of a change asks the catalog first, and so does not carry it out."""
-    nodes = InProcessCluster(5, shards=2)
+    nodes = InProcessCluster(5, shards=3)
     shard = ShardId(2)
     join(nodes, nodes.add(), nodes[1])
     nodes.make_leader(nodes[1], CATALOG)

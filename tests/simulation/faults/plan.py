@@ -658,17 +658,19 @@ def with_splits(plan: Plan) -> Plan:
         # From then on, the time of the first shards is an hour behind all wall clocks.
         at_ms = draw.randrange(500, 2_500)
         script.faults += [Fault(at_ms, "clock", node + 1, number=HOUR_MS) for node in range(plan.nodes + plan.spares)]
+    auto_split = plan.seed >= FIRST_FRESH_SEED and plan.planner and plan.seed % 2 == 0
     return replace(
         plan,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         settings=replace(plan.settings, split_batch_bytes=draw.choice([2 << 10, 8 << 10, 512 << 10])),
         split_every_ms=draw.choice([300, 1_500]),
-        auto_split=plan.seed >= FIRST_FRESH_SEED and plan.planner and plan.seed % 2 == 0,
+        auto_split=auto_split,
         calls_all_shards=plan.seed >= FIRST_FRESH_SEED,
         # The balancer must wait until a closed shard has left a node.
         split_retention_ms=draw.choice([1_000, 3_000] if plan.planner else [1_000, 1_000, plan.split_retention_ms]),
         copy_bytes_per_second=draw.choice([0, 0, 20_000]),
-        shards=min(plan.shards, 2),
+        # Two shards have a replica for each of six nodes, so the cluster would split neither.
+        shards=1 if auto_split else min(plan.shards, 2),
         loss=min(plan.loss, draw.choice([0.0, 0.01, 0.05])),
         delay_ms_max=min(plan.delay_ms_max, draw.choice([1, 10, 10, 100])),
         sync_ms_max=min(plan.sync_ms_max, draw.choice([2, 20, 20, 100])),

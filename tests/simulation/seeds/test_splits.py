@@ -58,6 +58,18 @@ def test_splits_keep_the_invariants_of_each_feature(seed: int, features: tuple[s
 
 
 @pytest.mark.long
+def test_the_cluster_splits_by_itself_under_faults() -> None:
+    """Seeds without an operator's splits have too few shards for their nodes, so the balancer splits one."""
+
+    def draw(seed: int) -> Plan:
+        plan = draw_plan(FIRST_FRESH_SEED + 2 * seed, planner=True, splits=True, safety_ms=2_000)
+        assert plan.auto_split
+        return plan
+
+    assert_passes_with({"split job: done"}, draw)
+
+
+@pytest.mark.long
 def test_calls_on_all_shards_end_and_replay() -> None:
     """Backups, flushes, counts and range deletes complete beside splits. The backup's thread leaves the trace the same."""
 
