@@ -423,7 +423,7 @@ class EntryApplier:
     def _accepts_all(self, run: PutRun, slots: list[Slot]) -> bool:
         """Returns whether the shard would accept each put of `run` if it is no retry."""
         owned = self._keys.owned
-        if (run.slots and slots != run.slots) or not all(owned[slot] for slot in slots):
+        if not all(owned[slot] for slot in slots):
             return False
         if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
             return False

@@ -28,7 +28,6 @@ from typing import Final
 
 from raftcache.dataclass_format import DataclassFormat
 from raftcache.formats import MalformedBytes, newer_version_error
-from raftcache.ids import Slot
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken, pack_run_tokens, unpack_run_tokens
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
@@ -71,9 +70,6 @@ _EPOCH_AT: Final = _BATCH.size + _TIME_OF_DAY.size
 _COMMANDS_AT: Final = _EPOCH_AT + _EPOCH.size
 _PUT: Final = TAG_BY_OPERATION[Put]
 
-_NO_STAMP: Final = (-1, 0, 0, 0)
-"""Stands for "no previous session stamp" while decoding. It differs from every real stamp."""
-
 _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
 _IDEMPOTENT: Final = 0x20
@@ -105,8 +101,6 @@ class PutRun:
 
     keys: list[bytes]
     values: list[bytes]
-    slots: list[Slot]
-    """The slot of each key as the log entry states it. The list is empty if the entry states no slots."""
     stamp: SessionStamp | None
     """The session stamp of the first put, or None. Each later put has the next sequence number."""
     ttl_ms: int = 0
@@ -116,7 +110,7 @@ class PutRun:
 
     def commands(self) -> list[Command]:
         """Returns the puts as separate commands, each with its own slot, and its sequence number or token."""
-        stamp, slots = self.stamp, self.slots or slots_in(self.namespace, self.keys)
+        stamp, slots = self.stamp, slots_in(self.namespace, self.keys)
         return [
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
@@ -130,7 +124,7 @@ class PutRun:
 
 def put_run_of(puts: PutMany, first: SessionStamp | None) -> PutRun:
     """Returns `puts` as a `PutRun` whose first put has the stamp `first`."""
-    return PutRun(puts.keys, puts.values, [], first, puts.ttl_ms, puts.namespace)
+    return PutRun(puts.keys, puts.values, first, puts.ttl_ms, puts.namespace)
 
 
 def encode_batch(
@@ -206,8 +200,6 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, later_token
 def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     """Decodes the payload of a log entry, and returns its shard time in milliseconds and its commands in order.
 
-    Consecutive unconditional puts of one session are merged into a `PutRun`.
-
     Raises: `MalformedBytes`, or `UnsupportedVersion` if a newer release wrote the entry.
     """
     try:
@@ -222,48 +214,21 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
             raise MalformedBytes(f"its time, {proposed_ms} ms, is too late to add a TTL to")
         at = _COMMANDS_AT
         commands: list[Command | PutRun] = []
-        run: PutRun | None = None
-        before: Command | None = None
-        # The stamp of the previous command. A put with the next sequence number continues its run.
-        last = _NO_STAMP
         for _ in range(count):
             tag, flags, slot, key_bytes, value_bytes = _head_from(data, at)
             at += 12
             token: IdempotencyToken | None = None
-            if flags & (_IDEMPOTENT | _STAMPED) == _IDEMPOTENT:
+            stamp: SessionStamp | None = None
+            if flags & _STAMPED:
+                stamp, flags, at = SessionStamp(*_stamp_from(data, at)), flags ^ _STAMPED, at + 28
+            elif flags & _IDEMPOTENT:
                 token, flags, at = data[at : at + TOKEN_BYTES], flags ^ _IDEMPOTENT, at + TOKEN_BYTES
-            if tag == _PUT and not flags & ~_STAMPED:
+            if tag == _PUT and not flags:
                 value_at = at + key_bytes
-                if not flags:
-                    end = value_at + value_bytes
-                    commands.append(Command(Put(data[at:value_at], data[value_at:end]), slot, None, token))
-                    last = _NO_STAMP
-                    at = end
-                    continue
-                stamp = _stamp_from(data, at)
-                at += 28
-                value_at += 28
                 end = value_at + value_bytes
-                key, value = data[at:value_at], data[value_at:end]
+                commands.append(Command(Put(data[at:value_at], data[value_at:end]), slot, stamp, token))
                 at = end
-                if stamp[0] != last[0] or stamp[1] != last[1] + 1 or stamp[2] != last[2] or stamp[3] != last[3]:
-                    run = None
-                    before = Command(Put(key, value), slot, SessionStamp(*stamp))
-                    commands.append(before)
-                elif run is not None:
-                    run.keys.append(key)
-                    run.values.append(value)
-                    run.slots.append(slot)
-                else:
-                    assert before is not None, f"a run goes on at {at}, and nothing is before it"
-                    run = _start_run(before, key, value, slot)
-                    commands[-1] = run
-                last = stamp
             else:
-                own_stamp: SessionStamp | None = None
-                if flags & _STAMPED:
-                    own_stamp = SessionStamp(*_stamp_from(data, at))
-                    at += 28
                 later_tokens = data[at : at + key_bytes] if flags & _RUN else b""
                 at += len(later_tokens)
                 operation = decode_operation(data[at : at + value_bytes])
@@ -271,9 +236,8 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
                     )
-                commands.append(_as_flagged(Command(operation, slot, own_stamp, token), flags, later_tokens))
+                commands.append(_as_flagged(Command(operation, slot, stamp, token), flags, later_tokens))
                 at += value_bytes
-                last = _NO_STAMP
     except (struct_error, IndexError) as error:
         raise MalformedBytes(f"the batch of {len(data)} bytes is cut short: {error}") from error
     if at != len(data):
@@ -288,10 +252,9 @@ def _as_flagged(command: Command, flags: int, later_tokens: bytes) -> Command | 
     Raises: `MalformedBytes` if the flags are invalid for this command.
     """
     operation, stamp, token = command.operation, command.stamp, command.idempotency
-    options = flags & ~_STAMPED
-    if options == _PACKED:
+    if flags == _PACKED:
         return command
-    if options == _PACKED | _RUN and type(operation) is PutMany and command.slot == SHARD_WIDE:
+    if flags == _PACKED | _RUN and type(operation) is PutMany and command.slot == SHARD_WIDE:
         if stamp and not later_tokens:
             return put_run_of(operation, stamp)
         run = put_run_of(operation, None)
@@ -299,14 +262,6 @@ def _as_flagged(command: Command, flags: int, later_tokens: bytes) -> Command | 
         if 0 < len(run.tokens) == len(run.keys):
             return run
     raise MalformedBytes(f"a {type(operation).__name__} for slot {command.slot} cannot have the flags {flags:#x}")
-
-
-def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
-    """Returns a `PutRun` of the command `first` and the put that follows it."""
-    put, stamp = first.operation, first.stamp
-    assert isinstance(put, Put), type(put)
-    assert stamp is not None, "a run begins without a stamp"
-    return PutRun([put.key, key], [put.value, value], [first.slot, slot], stamp)
 
 
 def namespaces_epoch_of(data: bytes) -> int:

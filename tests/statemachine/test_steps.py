@@ -55,7 +55,7 @@ def test_entry_that_pauses_everywhere_equals_one_that_does_not() -> None:
         shard = filled()
         machine, told = shard.machine, ChangeList()
         machine.subscribe(lambda _, step, told=told: told.extend(step))  # type: ignore[misc]
-        run = PutRun(KEYS, [b"run"] * len(KEYS), [], SessionStamp(shard.open(), 1, 1))
+        run = PutRun(KEYS, [b"run"] * len(KEYS), SessionStamp(shard.open(), 1, 1))
         commands: list[Command | PutRun] = [
             Command(Put(KEYS[0], b"short-lived", ttl_ms=5), slot_of(KEYS[0])),
             Command(Append(KEYS[0], b"x"), slot_of(KEYS[0])),
@@ -93,7 +93,7 @@ def in_steps(shard: Shard, command: Command | PutRun, *, at_ms: int = 0) -> tupl
 def test_small_puts_over_large_values_pause_after_each(numbered: bool) -> None:
     """A step is bounded by the values that its puts replace, however small the puts are."""
     shard, values = filled(), [b"v"] * len(KEYS)
-    run = PutRun(KEYS, values, [], SessionStamp(shard.open(), 1, 1))
+    run = PutRun(KEYS, values, SessionStamp(shard.open(), 1, 1))
     shard.machine.flush()
     results, longest_bytes = in_steps(shard, run if numbered else Command(PutMany(KEYS, values), SHARD_WIDE))
     assert [PutManyResult(Revision(2 * len(KEYS)), len(KEYS))] == results

@@ -1,8 +1,7 @@
 """Matches the results of one log entry to the requests that the entry was made of.
 
-Puts are merged on their way wherever that saves work: by the gateway (a `PutMany` is one request), by the leader
-(`PendingWrites._next_batch`), and by the state machine (`StateMachine.apply`). So one result may belong to several
-requests, and one request may have several results.
+Puts are merged on their way wherever that saves work: by the gateway (a `PutMany` is one request), and by the leader
+(`PendingWrites._next_batch`). So one result may belong to several requests, and one request may have several results.
 """
 
 from collections.abc import Iterator, Sequence

@@ -50,6 +50,7 @@ from raftcache.statemachine.operations import (
     PutMany,
     PutManyResult,
     Result,
+    SessionStamp,
     SplitOperation,
 )
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
@@ -290,9 +291,11 @@ class PendingWrites:
             if (token := request.idempotency) is not None:
                 index = machine.table.idempotency.index
                 token = self.idempotency_budget.with_limit(token, index, returns_values=request.returns_values())
+            # The run of a `PutMany` shares its lists with the request, so it must not grow.
+            follows_put = bool(batch) and type(batch[-1].operation) is Put
             if request.stamp is not None and type(operation) is PutMany:
                 commands.append(put_run_of(operation, request.stamp))
-            elif request.stamp is not None or not _join_run(commands, operation, token):
+            elif not (follows_put and join_run(commands, operation, request.stamp, token)):
                 commands.append(Command(operation, request.slot, request.stamp, token))
             batch.append(request)
             epoch = min(epoch, request.namespaces_epoch)
@@ -426,15 +429,20 @@ class PendingWrites:
         self._proposed.clear()
 
 
-def _join_run(commands: list[Command | PutRun], put: Operation, token: IdempotencyToken | None) -> bool:
-    """Merges a plain put that has no stamp into the last of `commands` if that is alike, and returns whether it did."""
-    if not commands or type(put) is not Put or not put.is_plain() or (last := commands[-1]).stamp is not None:
+def join_run(
+    commands: list[Command | PutRun], put: Operation, stamp: SessionStamp | None, token: IdempotencyToken | None
+) -> bool:
+    """Merges a plain put into the last of `commands` if that is alike, and returns whether it did."""
+    last = commands[-1]
+    if type(put) is not Put or not put.is_plain():
+        return False
+    if not _follows(stamp, first=last.stamp, count=len(last.keys) if isinstance(last, PutRun) else 1):
         return False
     if isinstance(last, PutRun):
         run = last
     elif type(first := last.operation) is Put and first.is_plain():
         tokens = [] if last.idempotency is None else [last.idempotency]
-        run = PutRun([first.key], [first.value], [], None, first.ttl_ms, first.namespace, tokens)
+        run = PutRun([first.key], [first.value], last.stamp, first.ttl_ms, first.namespace, tokens)
     else:
         return False
     if run.ttl_ms != put.ttl_ms or run.namespace != put.namespace or bool(run.tokens) != (token is not None):
@@ -447,6 +455,14 @@ def _join_run(commands: list[Command | PutRun], put: Operation, token: Idempoten
     run.values.append(put.value)
     commands[-1] = run
     return True
+
+
+def _follows(stamp: SessionStamp | None, *, first: SessionStamp | None, count: int) -> bool:
+    """Returns whether a put with `stamp` may follow a run of `count` puts that begins with the stamp `first`."""
+    if stamp is None or first is None:
+        return stamp is first
+    is_next = stamp.session == first.session and stamp.sequence == first.sequence + count
+    return is_next and stamp.first_unacked == first.first_unacked and stamp.user == first.user
 
 
 def _close_sessions(

@@ -3,6 +3,7 @@
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId, Slot, Term, UserId
+from raftcache.shard.replica.writes import join_run
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.records import KEY_HASH_BYTES, REQUEST_HASH_BYTES, IdempotencyToken, make_token
 from raftcache.statemachine.machine import StateMachine
@@ -31,6 +32,15 @@ from tests.framework.fakes.records import MemoryRecords
 
 ALL_SLOTS = ((Slot(0), Slot(SLOT_COUNT)),)
 TERM = Term(1)
+
+
+def with_runs(commands: list[Command]) -> list[Command | PutRun]:
+    """Returns `commands` with the consecutive puts of a session merged, as a leader proposes them."""
+    merged: list[Command | PutRun] = []
+    for command in commands:
+        if not (merged and command.stamp and join_run(merged, command.operation, command.stamp, None)):
+            merged.append(command)
+    return merged
 
 
 class Shard:
@@ -72,7 +82,7 @@ class Shard:
         for position, operation in enumerate(operations):
             stamp = stamps[position] if stamps else None
             commands.append(Command(operation, slot_for(operation), stamp))
-        return self.apply(encode_batch(commands, proposed_ms=at_ms))
+        return self.apply(encode_batch(with_runs(commands), proposed_ms=at_ms))
 
     def one(self, operation: Operation, stamp: SessionStamp | None = None) -> Result:
         """Applies one operation as one entry, and returns its result."""

@@ -45,7 +45,7 @@ def write(shard: Shard, key: IdempotencyToken, operation: Operation = INCREMENT,
 
 
 def write_run(shard: Shard, keys: list[bytes], tokens: list[IdempotencyToken]) -> list[Any]:
-    return shard.apply(encode_batch([PutRun(keys, [b"v"] * len(keys), [], None, tokens=tokens)], proposed_ms=0))
+    return shard.apply(encode_batch([PutRun(keys, [b"v"] * len(keys), None, tokens=tokens)], proposed_ms=0))
 
 
 def test_tokens_survive_the_log() -> None:
@@ -149,7 +149,7 @@ def test_a_run_of_puts_has_the_effect_of_single_ones(bytes_max: int) -> None:
     merged, single = Shard(), Shard()
     for keys in (range(1, 250), [250, 3], [251, 251], range(300, 900), [900, 901]):
         tokens = [token(key, user=key % 5 // 4, request=key, idempotency_bytes_max=bytes_max) for key in keys]
-        run = PutRun([b"%d" % key for key in keys], [b"v"] * len(keys), [], None, 50, 0, tokens)
+        run = PutRun([b"%d" % key for key in keys], [b"v"] * len(keys), None, 50, 0, tokens)
         data = encode_batch([run], proposed_ms=0)
         assert tokens == [command.idempotency for command in commands_in(data)]
         assert len(merged.apply(data)) == 1 or keys[0] > 1
@@ -288,7 +288,7 @@ def test_a_namespace_knows_until_when_its_writes_may_be_retried(operation: Opera
     parent = Shard()
     parent.allocate(QuotaShare(Namespace(16, "ours")), QuotaShare(Namespace(17, "other")))
     if operation is None:
-        run = PutRun([b"a", b"b"], [b"", b""], [], None, 0, 16, [token(1), token(2)])
+        run = PutRun([b"a", b"b"], [b"", b""], None, 0, 16, [token(1), token(2)])
         parent.apply(encode_batch([run], proposed_ms=1000))
     else:
         write(parent, token(1), operation, at_ms=1000)

@@ -45,7 +45,7 @@ from raftcache.statemachine.tables.sessions import (
 )
 from raftcache.statemachine.verification import verify
 from tests.framework.fakes.records import MemoryRecords
-from tests.framework.statemachine.shard import TERM, Shard
+from tests.framework.statemachine.shard import TERM, Shard, with_runs
 
 
 @pytest.fixture
@@ -482,7 +482,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
         # A session records the position of the command that opened it.
         opening = Command(OpenSession(), SHARD_WIDE)
         commands = [Command(put, slot_of(put.key), stamp) for put, stamp in zip(puts, stamps, strict=True)]
-        entry = encode_batch([*commands, opening], proposed_ms=0)
+        entry = encode_batch([*with_runs(commands), opening], proposed_ms=0)
         found, expected = together.apply(entry), one_by_one.apply(entry)
         assert isinstance(expected[-1], SessionResult)
         assert len(puts) == one_by_one.machine._sessions._sessions[expected[-1].session].used_position
@@ -502,7 +502,7 @@ def test_put_that_is_refused_is_refused_alone(odd: bytes) -> None:
         Command(Put(key, b""), slot_of(key), SessionStamp(session, sequence, 1))
         for sequence, key in enumerate((b"a", odd, b"b"), start=1)
     ]
-    results = shard.apply(encode_batch(commands, proposed_ms=0))
+    results = shard.apply(encode_batch(with_runs(commands), proposed_ms=0))
     assert [WriteResult, Failure, WriteResult] == [type(result) for result in results]
 
 
