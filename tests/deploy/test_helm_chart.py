@@ -297,3 +297,12 @@ def test_only_confirm_loss_lets_a_limit_evict(monkeypatch: pytest.MonkeyPatch, c
     monkeypatch.setitem(apply.__globals__, "raftcache", lambda *words: commands.append(words) or listed)
     apply({"namespaces": {"pages": {"maxBytes": "4KiB"}}, "confirmLoss": confirmed})
     assert confirmed == ("--yes" in commands[-1])
+
+
+@pytest.mark.parametrize(("shards", "expected"), [(0, []), (8, ["--shards=8"])])
+def test_init_gets_the_shards_of_the_values(monkeypatch: pytest.MonkeyPatch, shards: int, expected: list[str]) -> None:
+    """With 0 the cluster chooses their number."""
+    create, commands = runpy.run_path(str(CHART / "files/reconcile.py"))["create_cluster"], []
+    monkeypatch.setitem(create.__globals__, "raftcache", lambda *words: commands.append(words))
+    create(["pod-0"], shards=shards, for_restore=False)
+    assert expected == [word for word in commands[-1] if word.startswith("--shards")]

@@ -17,6 +17,8 @@ clusterDomain: cluster.local
 replicaCount: 3
 # The number of raftcache nodes in each pod. A node uses one core and needs at least 512 MiB. It can only be raised.
 processes: 1
+# The shards of a new cluster. With 0 it gets the fewest that give each node a replica. It splits them as it grows.
+shards: 0
 # The resources of each pod. Nodes size their buffers by the memory limit. A CPU limit would delay their heartbeats.
 resources:
   requests: {cpu: 1, memory: 2Gi}

@@ -20,13 +20,14 @@ from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
+from raftcache.catalog.settings import DEFAULTS
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import TOO_LARGE, larger_values_hint
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.config.quantities import MIB
+from raftcache.config.quantities import MIB, parse_size
 from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, last_page_number_of
@@ -116,8 +117,9 @@ def restore_backup(
     Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
     with AdminClient(target) as admin, _explain_refusals():
-        cluster = admin.cluster().cluster
-        largest = _LargestRecord()
+        status = admin.cluster()
+        cluster, largest = status.cluster, _LargestRecord()
+        _warn_of_few_shards(archive.manifest(), sum(bool(shard.ranges) for shard in status.shards))
         manifest = verify_backup(archive, largest.consider)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
         saved = archive.read_auth(manifest)
@@ -152,6 +154,16 @@ def restore_backup(
             _restore_settings(admin, manifest)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return cluster, begun
+
+
+def _warn_of_few_shards(manifest: BackupManifest, shards: int) -> None:
+    """Warns if the restored shards would exceed `split.size`, because none is split before the restore has ended."""
+    limit = parse_size(manifest.settings.get("split.size", f"{DEFAULTS.split_size_bytes}B"))
+    if len(manifest.shards) > shards and sum(part.plain_bytes for part in manifest.parts) > shards * limit:
+        note(
+            "this cluster has too few shards for the backup, and splitting them later takes time and disk space; "
+            f"`raftcache init --for-restore --shards {len(manifest.shards)}` makes one that has enough"
+        )
 
 
 class _LargestRecord:

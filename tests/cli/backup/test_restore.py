@@ -1,10 +1,12 @@
-"""The cluster settings that a restore takes from a backup."""
+"""The cluster settings that a restore takes from a backup, and its advice on the number of shards."""
 
 from typing import cast
 from unittest.mock import Mock
 
+import pytest
+
 from raftcache.catalog.settings import ClusterSettings, with_changed_setting
-from raftcache.cli.backup.restore import _restore_settings
+from raftcache.cli.backup.restore import _restore_settings, _warn_of_few_shards
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.storage.backup.manifest import BackupManifest
 
@@ -40,3 +42,15 @@ def test_every_setting_of_release_0_3_0_is_restored() -> None:
         jobs_bytes_per_second=1 << 20,
     )
     assert expected == settings
+
+
+@pytest.mark.parametrize(
+    ("shards", "settings", "warns"), [(1, {}, True), (3, {}, False), (1, {"split.size": "8GiB"}, False)]
+)
+def test_restore_into_too_few_shards_warns(
+    capsys: pytest.CaptureFixture[str], shards: int, settings: dict[str, str], warns: bool
+) -> None:
+    """Five shards of 1 GiB cause a warning only if the new shards would exceed the backup's `split.size`."""
+    saved = dict.fromkeys(range(5), Mock(parts=[Mock(plain_bytes=1 << 30)]))
+    _warn_of_few_shards(BackupManifest(id=1, cluster=1, settings=settings, started_ms=0, shards=saved), shards)
+    assert warns == ("--shards 5" in capsys.readouterr().err)

@@ -107,6 +107,7 @@ def release(sandbox: Sandbox, artifacts: Artifacts) -> Iterator[HelmRelease]:
 
 def test_the_chart_goes_from_install_to_restore(sandbox: Sandbox, release: HelmRelease) -> None:
     """Clients of the Service see no error and lose no write, and their passwords and authority stay valid throughout."""
+    release.values["shards"] = 3
     run_scenario(sandbox, release)
 
 

@@ -146,16 +146,17 @@ def join(values: Document) -> None:
                 log.warning(error)
     # The first pod joins last, so a cluster without it may be one whose creation was interrupted.
     if not any(node["alive"] for node in pods.get(wanted[0], [])):
-        create_cluster(wanted, for_restore=values["restore"])
+        create_cluster(wanted, shards=values.get("shards", 0), for_restore=values["restore"])
     require_members(values)
 
 
-def create_cluster(pods: list[str], *, for_restore: bool) -> None:
+def create_cluster(pods: list[str], *, shards: int, for_restore: bool) -> None:
     """Creates a cluster of the pods with these DNS names. If one of them has a cluster already, nothing changes.
 
     Raises: `NotReadyError` for any failure.
     """
     options = [f"--token-file={PASSWORDS}/helm", "--admin=helm", f"--new-password-file={PASSWORDS}/helm"]
+    options += [f"--shards={shards}"] if shards else []
     try:
         raftcache("init", *options, *["--for-restore"] * for_restore, *(f"{pod}:7401" for pod in pods))
     except StepError as error:

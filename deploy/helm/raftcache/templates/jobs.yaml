@@ -2,7 +2,7 @@
 {{- define "raftcache.job" -}}
 {{- $ := first . -}}
 {{- $step := index . 1 -}}
-{{- $values := pick $.Values "replicaCount" "processes" "confirmLoss" -}}
+{{- $values := pick $.Values "replicaCount" "processes" "shards" "confirmLoss" -}}
 {{- /* Helm removes a value that is left empty. */ -}}
 {{- range list "clusterSettings" "namespaces" "roles" -}}
 {{- $_ := set $values . (get $.Values . | default dict) -}}
