@@ -41,6 +41,7 @@ from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
+from raftcache.gateway.redis.commands import scripts
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -1222,6 +1223,11 @@ def list_undoes_announcement(patch: Patches) -> None:
 @_bug("a restarted grantor knows of no publisher", "a lease server without a grace period", "tests")
 def publishers_forgotten(patch: Patches) -> None:
     original = patch.set(SubscriberNodes, "_on_metadata", lambda self: original(self) or self._publishers.clear())
+
+
+@_bug("a script goes on after a call whose reply it does not use has failed", "MongoDB: unacknowledged writes", "tests")
+def posted_error_ignored(patch: Patches) -> None:
+    patch.set(scripts, "is_error", lambda reply: False)
 
 
 # --- Redis collections ------------------------------------------------------------------------------------------------

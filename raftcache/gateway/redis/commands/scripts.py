@@ -86,51 +86,53 @@ class _ScriptBridge:
     """Answers the requests of one running script, above all its `redis.call`s, which it runs on a `SlotView`."""
 
     def __init__(
-        self, table: CommandTable, view: SlotView, source: bytes, rights: KeyRights | None, *, writes: bool
+        self, table: CommandTable, view: SlotView, source: bytes, name: bytes, rights: KeyRights | None, *, writes: bool
     ) -> None:
         """`rights` are those of the script's user, or None while access control is off."""
         self._table = table
         self._view = view
         self._source = source
+        self._name = name
         self._rights = rights
         self._writes = writes
-        self._refusal: RaftCacheError | None = None
+        self._outcome: EncodedReply | RaftCacheError | None = None
+        """The refusal, or the error of a posted call, that has ended the script. Whatever it does later is ignored."""
         self._steps: Steps | None = None
         """The generator of a long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Passes the script's `outcome` to `done`. If raftcache has refused one of the script's requests, `done` gets
-        that error instead, even if the script has caught it.
-        """
-        done(self._refusal or outcome)
+        """Passes the script's `outcome` to `done`, unless the script has ended earlier."""
+        done(self._outcome or outcome)
 
     def is_suspended(self) -> bool:
         """Returns whether the command that the script has called waits for the disk."""
         return self._view.is_suspended
 
     def respond(self, request: list[bytes]) -> list[bytes] | None:
-        """Returns the response to one request of the Lua process: to run a command (`call`), to hash a string (`sha1`)
-        or the script (`name`), or to note an unsupported feature (`missing`).
-
-        An empty response makes the script abort. None means that a long command has paused, and continues when this is
-        called again with the same request.
-        """
-        if request[0] == b"missing":
-            self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
+        """Implements `ScriptRun.respond`. `missing` reports a feature that the sandbox lacks."""
+        kind = request[0]
+        if kind == b"missing":
+            self._outcome = self._outcome or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
+        if self._outcome is not None:
             return []
-        if request[0] != b"call":
-            return [sha1_hex(self._source if request[0] == b"name" else request[1])]
-        if self._refusal is not None:
-            return []
+        if kind == b"source":
+            return [_parse_shebang(self._source)[0]]
+        if kind not in (b"call", b"post"):
+            return [self._name if kind == b"name" else sha1_hex(request[1])]
+        protocol = 3 if request[1] == b"3" else 2
         try:
-            reply = self._call(request[2:], int(request[1])) if self._steps is None else self._step(self._steps)
+            reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
             if self._steps is not None:
                 return None
-            return [self._view.meter.encode(reply, int(request[1]), kept=False)]
+            data = self._view.meter.encode(reply, protocol, kept=False)
         except RaftCacheError as refused:
             # The traceback would keep the command's memory in a reference cycle.
-            self._refusal = refused.with_traceback(None)
+            self._outcome = refused.with_traceback(None)
             return []
+        if kind == b"post" and is_error(data):
+            line = int.from_bytes(request[1][:4], "little")
+            self._outcome = EncodedReply(b"%b script: %b, on @user_script:%d.\r\n" % (data[:-2], self._name, line))
+        return [data]
 
     def replay(self, transcript: Transcript) -> bool:
         """Executes the commands that a script has called in a speculative run, and stops at the first whose reply
@@ -215,11 +217,7 @@ class _ScriptBridge:
 
 
 class ScriptCommands:
-    """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources.
-
-    In an ordinary run, each `redis.call` is a round trip from the Lua process. In a speculative run, that process
-    predicts the replies, and returns a transcript of them for the node to verify.
-    """
+    """Implements EVAL, EVALSHA and SCRIPT for one node."""
 
     def __init__(
         self, gateway: Gateway, node: Node, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
@@ -292,12 +290,12 @@ class ScriptCommands:
         elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
             return speculative
         writes = may_write and b"no-writes" not in flags
-        bridge = _ScriptBridge(self._table, view, source, self._rights_of(view.call), writes=writes)
+        name = self._cache.name_of(view.call.user, source)
+        bridge = _ScriptBridge(self._table, view, source, name, self._rights_of(view.call), writes=writes)
         if transcript is None:
             self._speculator.count_ordinary_run(view.call.user, code)
-            return DeferredReply(
-                partial(self._start_script, bridge, view.call, [code, b"%d" % view.call.protocol, key_count, *inputs])
-            )
+            request = [b"", b"named", name, b"%d" % view.call.protocol, key_count, *inputs]
+            return DeferredReply(partial(self._start_script, bridge, view.call, request))
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
         self._speculator.back_off(view.call.user, code)

@@ -7,9 +7,17 @@
 --     function(...) local a, b, c, arg = ...; arg = nil; return select(4, ...) end
 --
 -- Safety does not depend on the rewriting: the bytecode is checked, and a chunk that still has such a function is refused.
+--
+-- On request it also marks the calls of `redis.call` that are statements, and whose replies are therefore unused:
+--
+--     redis.call("DEL", key)
+--     do end __posting(redis.call)("DEL", key)
+--
+-- `do end` compiles only where a statement begins, so Lua itself confirms each mark.
 
 local dump = string.dump
 local PARAMETERS_MAX = 2 -- At least seven slots are spare beyond a stack frame, and the call of a metamethod takes four of them.
+local MARKED_BYTES_MAX = 128 * 1024 -- Marking so much code takes up to a tenth of the default CPU limit.
 
 -- Checking (the format is that of Lua's ldump.c) ---------------------------------------------------------------------
 
@@ -53,6 +61,8 @@ end
 
 -- Returns the position after the token, comment or white space that begins at `at` in the valid Lua `text`.
 local function token_end(text, at)
+  local plain = text:match("^[%w_]+()", at) or text:match("^%s+()", at)
+  if plain then return plain end
   local level = text:match("^%[(=*)%[", at) or text:match("^%-%-%[(=*)%[", at)
   if level then return text:match("%]" .. level .. "%]()", at) end
   local quote = text:match("^['\"]", at)
@@ -60,8 +70,7 @@ local function token_end(text, at)
     at = text:find("[\\" .. quote .. "]", at + 1) + 1
     if text:sub(at - 1, at - 1) == quote then return at end
   end
-  return text:match("^[%w_]+()", at) or text:match("^%s+()", at) or text:match("^%-%-[^\r\n]*()", at)
-    or text:match("^%.%.?%.?()", at) or at + 1
+  return text:match("^%-%-[^\r\n]*()", at) or text:match("^%.%.?%.?()", at) or at + 1
 end
 
 -- Returns `text` with the unsafe functions rewritten. Every token stays on its line.
@@ -97,12 +106,44 @@ local function rewritten(text)
   return table.concat(out)
 end
 
-return function(text, name)
+local CONTINUED = {} -- The tokens after which no statement begins.
+for token in ("= ( [ { , . .. : + - * / % ^ # < > and or not if elseif while until in return function"):gmatch("%S+") do
+  CONTINUED[token] = true
+end
+
+-- Returns `text` with marks on the statements that call `redis.call`, or a variable to which that is assigned.
+local function marked(text)
+  local callees, out, at, previous = { ["redis.call"] = true }, {}, 1, nil
+  for name in text:gmatch("%f[%w_]([%w_]+)%s*=%s*redis%.call%f[^%w_(]") do callees[name] = true end
+  -- These hold positions of callees in `out`, or false: for each open parenthesis, for the last token, and for the call that it has ended.
+  local open, callee, called = {}, false, false
+  repeat
+    local token = text:match("^redis%.call%f[^%w_]", at) or text:sub(at, token_end(text, at) - 1)
+    out[#out + 1], at = token, at + #token
+    if not (token:find("^%s") or token:find("^%-%-")) then
+      if called and not token:find("^[.:[({'\"]") then out[called] = "do end __posting(" .. out[called] .. ")" end
+      if token == "(" then open[#open + 1] = callee end
+      called = token == ")" and table.remove(open)
+      callee, previous = callees[token] and not CONTINUED[previous] and #out or false, token
+    end
+  until token == ""
+  return table.concat(out)
+end
+
+local function compile(text, name)
   -- Lua does not verify bytecode, which begins with ESC. The leading space turns bytecode into a syntax error.
   local chunk, problem = loadstring(" " .. text, name)
   if chunk and text:find("...", 1, true) and can_overrun_stack(chunk) then
     chunk, problem = loadstring(rewritten(text), name)
     if chunk and can_overrun_stack(chunk) then return nil, "a function has too many parameters before '...'" end
+  end
+  return chunk, problem
+end
+
+return function(text, name, marks_calls)
+  local chunk, problem = compile(text, name)
+  if chunk and marks_calls and #text <= MARKED_BYTES_MAX and not text:find("__posting", 1, true) then
+    chunk = compile(marked(text), name) or chunk
   end
   return chunk, problem
 end

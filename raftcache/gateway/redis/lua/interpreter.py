@@ -2,11 +2,14 @@
 
 No time limit could be enforced inside the node, because Lua's hooks do not interrupt a string pattern, a sort or the
 compiler. Lua 5.1 also has known crashes, and gets no more fixes. A process can be killed, which costs only one script.
-The price is a round trip over pipes for each command that a script calls, which `speculation` saves where it can.
+The price is a round trip for each command whose reply a script uses, which `speculation` saves where it can.
 
-    node ── source, protocol, number of keys, keys, arguments ──► process     (source alone: only compile it)
-         ◄── a request: `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)
+    node ── "", `named`, SHA-1, protocol, number of keys, keys, arguments ──► process
+         ◄── a request: `source`, `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)
+         ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
          ◄── `reply`
+
+The source may stand in place of the first three parts. If nothing follows it, it is only compiled.
 
 Each message is a list of byte strings in the format of `pack`. The messages of the process have their length in front.
 
@@ -47,9 +50,7 @@ class ScriptRun:
     """One run of a Lua script, as it is passed to the `LuaInterpreter`."""
 
     request: list[bytes]
-    """The first message to the Lua process: the source, RESP version, number of keys, keys and arguments. If the
-    message holds only the source, the script is compiled but not run.
-    """
+    """The first message to the Lua process."""
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
@@ -148,10 +149,12 @@ class LuaInterpreter:
         return is_suspended is None or not is_suspended()
 
     def _serve(self, user: int, scripts: _UserScripts) -> None:
-        """Advances the first of the `scripts` of `user` by one step, and passes on its outcome if it has ended."""
+        """Advances the first of the `scripts` of `user`, and passes on its outcome if it has ended."""
         sender, queue = next(iter(scripts.by_sender.items()))
         try:
             outcome = self._step(scripts, queue[0], self._clock.monotonic_ns())
+            while outcome is None and scripts.request is None and len(self._users) == 1 and not self._budget.spent():
+                outcome = self._step(scripts, queue[0], self._clock.monotonic_ns())
         except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
             failed = self._take_process(scripts)
             outcome = self._translate_error(error, 0 if failed is None else failed.end())
@@ -206,9 +209,9 @@ class LuaInterpreter:
         if message is not None:
             if message[0] == b"reply":
                 return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
-            response = [] if late and message[0] == b"call" else script.respond(message)
+            response = [] if late and message[0] in (b"call", b"post") else script.respond(message)
             scripts.request = message if response is None else None
-            if response is not None:
+            if response is not None and message[0] != b"post":
                 process.send(response)
         return None
 

@@ -3,9 +3,11 @@
 local find, format, sub = string.find, string.format, string.sub
 local DEPTH_MAX = 100 -- Clients parse replies by recursion.
 local resp = {}
+local COMMON = { [":0\r\n"] = 0, [":1\r\n"] = 1, ["$-1\r\n"] = false }
 
 -- Decodes the reply at position `at` of `data`. Returns its Lua value and the position after it.
 function resp.decode(data, at)
+  if COMMON[data] ~= nil then return COMMON[data], #data + 1 end
   local stop = find(data, "\r\n", at, true)
   local kind, line = sub(data, at, at), sub(data, at + 1, stop - 1)
   at = stop + 2

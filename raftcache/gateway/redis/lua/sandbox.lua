@@ -27,14 +27,18 @@ local SOURCE = "@user_script"
 local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
 local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
 local PART_BYTES = 32 -- What each part of a transcript counts for besides its own bytes.
+local POSTED_MAX = 256 -- After so many posted calls in a row, one waits, so that a script learns that it must abort.
 
 local globals, protocol, seeded -- The state of the running script.
+local posted -- The number of calls that it has posted since the node's last response, or nil if it may post none.
 local entries -- During speculative runs, the keys that `predict` knows; otherwise nil.
 local transcript, transcript_bytes -- The parts of the speculative run's transcript so far, or nil once it is given up, and their size.
 
 -- Messages -----------------------------------------------------------------------------------------------------------
 
 local byte, char, concat, floor = string.byte, string.char, table.concat, math.floor
+local format, getinfo, pcall, select, type, unpack = string.format, debug.getinfo, pcall, select, type, unpack
+local flush, read_input, write = io.flush, io.read, io.write
 local SMALL_WORDS, DECIMALS = {}, {}
 for n = 0, 255 do SMALL_WORDS[n], DECIMALS[n] = char(n, 0, 0, 0), tostring(n) end
 
@@ -43,7 +47,7 @@ local function word(n)
 end
 
 local function read(size)
-  local data = size == 0 and "" or io.read(size)
+  local data = size == 0 and "" or read_input(size)
   return data and #data == size and data or os.exit(0)
 end
 
@@ -53,6 +57,7 @@ local function word_at(data, at)
 end
 
 local function receive()
+  flush()
   local parts, count = {}, word_at(read(4), 1)
   local sizes = read(4 * count)
   for i = 1, count do parts[i] = read(word_at(sizes, 4 * i - 3)) end
@@ -61,22 +66,25 @@ end
 
 -- Returns the head of a packed list, which is the number of `parts` and the length of each, and the length of the whole list.
 local function head_of(parts)
-  local words, size = { word(#parts) }, 4
-  for i = 1, #parts do
-    words[i + 1], size = word(#parts[i]), size + 4 + #parts[i]
+  local count = #parts
+  local words, size = { word(count), nil, nil, nil, nil, nil, nil, nil }, 4 + 4 * count -- Growing a table is slow.
+  for i = 1, count do
+    local length = #parts[i]
+    words[i + 1], size = SMALL_WORDS[length] or word(length), size + length
   end
-  return concat(words), size
+  return concat(words, "", 1, count + 1), size
 end
 
 local function packed(parts)
   return head_of(parts) .. concat(parts)
 end
 
+-- Writes a message into the output buffer, which `receive` flushes.
 local function send(parts)
   local head, size = head_of(parts)
-  io.write(word(size), head)
-  for i = 1, #parts do io.write(parts[i]) end
-  io.flush()
+  if size <= 4096 then return write(word(size), head, concat(parts)) end
+  write(word(size), head)
+  for i = 1, #parts do write(parts[i]) end
 end
 
 local function or_exit(ok, result)
@@ -103,6 +111,7 @@ local function ask(parts)
     transcribe(reply)
     return transcript and reply or error("this run is void")
   end
+  posted = posted and 0
   or_exit(pcall(send, parts))
   return or_exit(pcall(receive))[1] or error("this run is void")
 end
@@ -128,23 +137,53 @@ local function failure(text)
   return { err = "ERR " .. text }
 end
 
-function redis.pcall(...)
-  local parts, count = { "call", DECIMALS[protocol], ... }, select("#", ...)
+-- Converts the `count` arguments of a command in the request `parts` to strings. Returns an error reply if that is impossible.
+local function convert_arguments(parts, count)
   if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
   for i = 3, count + 2 do
-    if type(parts[i]) == "number" then
-      parts[i] = string.format("%.17g", parts[i])
-    elseif type(parts[i]) ~= "string" then
+    local value = parts[i]
+    local kind = type(value)
+    if kind == "number" then
+      parts[i] = value > 0 and (DECIMALS[value] or value < 2 ^ 31 and value % 1 == 0 and format("%d", value)) or format("%.17g", value)
+    elseif kind ~= "string" then
       return failure("Lua redis lib command arguments must be strings or integers")
     end
   end
-  return (resp.decode(ask(parts), 1))
+end
+
+function redis.pcall(...)
+  local parts = { "call", DECIMALS[protocol], ... }
+  return convert_arguments(parts, select("#", ...)) or (resp.decode(ask(parts), 1))
 end
 
 function redis.call(...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
+end
+
+-- Does what `redis.call` does, without waiting for the reply. If that is an error, the node ends the script.
+local function post(...)
+  if posted and posted < POSTED_MAX then
+    local parts = { "post", word(getinfo(2, "l").currentline % 2 ^ 32), ... }
+    local problem = convert_arguments(parts, select("#", ...))
+    if problem then error(problem) end
+    posted = posted + 1
+    or_exit(pcall(send, parts))
+  else
+    redis.call(...)
+  end
+end
+
+-- `compiler.lua` wraps this around the function of each call that it marks.
+local function posting(callee)
+  return callee == redis.call and post or callee
+end
+
+-- Waits for the posted calls, and makes all later calls wait, because the script may now catch their errors.
+local function stop_posting()
+  if posted and posted > 0 then ask({ "name" }) end
+  posted = nil
 end
 
 function redis.sha1hex(...)
@@ -275,17 +314,19 @@ end
 
 local function noting_lines(functions)
   return function(_, name)
-    errors.line = debug.getinfo(2, "l").currentline
+    errors.line = getinfo(2, "l").currentline
     return functions[name]
   end
 end
 
+local CATCHES_ERRORS = { pcall = true, xpcall = true, coroutine = true }
 local on_first_use = {
   __index = function(used, name)
     local value = shared[name]
     if MISSING_GLOBALS[name] then missing(name) end
+    if CATCHES_ERRORS[name] then stop_posting() end
     if value == nil then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
-    errors.line = debug.getinfo(2, "l").currentline
+    errors.line = getinfo(2, "l").currentline
     used[name] = type(value) == "table" and read_only(IN_LUA[name] and noting_lines(value) or value) or value
     return used[name]
   end,
@@ -308,8 +349,8 @@ local function locate(problem)
   return found
 end
 
-local function run(chunk, text, keys, arguments)
-  local used = setmetatable({ KEYS = keys, ARGV = arguments }, on_first_use)
+local function run(script, keys, arguments)
+  local chunk, used = script.chunk, setmetatable({ KEYS = keys, ARGV = arguments, __posting = posting }, on_first_use)
   globals = read_only(used)
   used._G = globals
   local ok, result = xpcall(setfenv(chunk, globals), locate)
@@ -319,29 +360,32 @@ local function run(chunk, text, keys, arguments)
   if ok then return result end
   if result == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
   if type(result) ~= "table" then result = { text = "ERR " .. result } end
-  local line = result.line or text:find("\n", 1, true) and "?" or 1
-  return { err = result.text .. " script: " .. ask({ "name" }) .. ", on " .. SOURCE .. ":" .. line .. "." }
+  local _, name = pcall(ask, { "name" }) -- If the run is void, the node discards the reply.
+  return { err = result.text .. " script: " .. name .. ", on " .. SOURCE .. ":" .. (result.line or script.default_line) .. "." }
 end
 
-local compiled = {}
+local by_source, by_name = {}, {} -- The compiled scripts. Only those in `by_name` post calls.
 
--- Runs the script whose request is the parts `first` to `last` of `request`, and returns its encoded reply.
-local function evaluate(request, first, last)
-  local text, client_protocol, key_count = request[first], request[first + 1], tonumber(request[first + 2])
-  local chunk, result = compiled[text], nil
-  protocol, seeded, errors.line = 2, nil, 1
-  if not chunk then
-    chunk, result = compile(text, SOURCE)
-    compiled[text] = chunk
+-- Runs the script whose request is the parts `first` to `last` of `request`, and returns its encoded reply. The first part is its key
+-- in `compiled`.
+local function evaluate(request, first, last, compiled)
+  local client_protocol, key_count = request[first + 1], tonumber(request[first + 2])
+  local script, result = compiled[request[first]], nil
+  protocol, seeded, posted, errors.line = 2, nil, compiled == by_name and 0 or nil, 1
+  if not script then
+    local text, chunk = compiled == by_name and ask({ "source" }) or request[first], nil
+    chunk, result = compile(text, SOURCE, compiled == by_name)
+    script = chunk and { chunk = chunk, default_line = text:find("\n", 1, true) and "?" or 1 }
+    compiled[request[first]] = script
   end
-  if not chunk then
+  if not script then
     result = failure("Error compiling script (new function): " .. result)
   elseif key_count then
     local keys, arguments = {}, {}
     local last_key = first + 2 + key_count
     for i = 1, key_count do keys[i] = request[first + 2 + i] end
     for i = 1, last - last_key do arguments[i] = request[last_key + i] end
-    result = run(chunk, text, keys, arguments)
+    result = run(script, keys, arguments)
   end
   local reply = resp.encode(result, client_protocol == "3", protocol == 3)
   if not reply then pcall(missing, "a reply that is nested more than 100 deep") end
@@ -359,7 +403,7 @@ end
 local function speculate(request, first, last)
   transcript, transcript_bytes = {}, 0
   debug.sethook(give_up, "", SPECULATIVE_INSTRUCTIONS_MAX)
-  local ok, reply = unless_out_of_memory(pcall(evaluate, request, first, last))
+  local ok, reply = unless_out_of_memory(pcall(evaluate, request, first, last, by_source))
   debug.sethook()
   transcribe(ok and reply)
   return transcript and packed(transcript)
@@ -389,15 +433,19 @@ end
 local function serve_one()
   local request = receive()
   if request[2] == "speculate" then return speculate_all(request) end
-  return evaluate(request, 1, #request)
+  if request[2] == "named" then return evaluate(request, 3, #request, by_name) end
+  return evaluate(request, 1, #request, by_source)
 end
 
 return function()
   local reply = or_exit(pcall(serve_one))
   -- Collect before the reply, so that the time counts against the script that made the garbage.
   if gcinfo() > KEPT_KIB_MAX then
-    compiled = {}
     collectgarbage()
+    if gcinfo() > KEPT_KIB_MAX / 2 then
+      by_source, by_name = {}, {}
+      collectgarbage()
+    end
   end
   or_exit(pcall(send, { "reply", reply }))
 end

@@ -7,8 +7,8 @@ from collections import OrderedDict
 from typing import Final
 
 SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
-"""The size of the cache, enough for about 25,000 scripts of 1 KiB. After NOSCRIPT, clients send the source again."""
-SCRIPT_OVERHEAD_BYTES: Final = 256
+"""The size of the cache, enough for about 23,000 scripts of 1 KiB. After NOSCRIPT, clients send the source again."""
+SCRIPT_OVERHEAD_BYTES: Final = 400
 """The memory of one cached script without its source."""
 
 
@@ -20,6 +20,8 @@ class ScriptCache:
     def __init__(self) -> None:
         self._sources: dict[int, OrderedDict[bytes, bytes]] = {}
         """The sources of each user by their SHA-1, the least recently used first."""
+        self._names: dict[int, dict[bytes, bytes]] = {}
+        """The reverse of `_sources`."""
         self._bytes_by_user: dict[int, int] = {}
         self._bytes = 0
 
@@ -31,24 +33,32 @@ class ScriptCache:
         sources.move_to_end(name)
         return sources[name]
 
+    def name_of(self, user: int, source: bytes) -> bytes:
+        """Returns the SHA-1 of `source`, without computing it if the user has cached that script."""
+        return self._names.get(user, {}).get(source) or sha1_hex(source)
+
     def add(self, user: int, source: bytes) -> None:
         """Caches a script as the user's most recently used, and evicts others beyond the limit."""
-        name = sha1_hex(source)
+        name = self.name_of(user, source)
         if self.get(user, name) is not None:
             return
         self._sources.setdefault(user, OrderedDict())[name] = source
+        self._names.setdefault(user, {})[source] = name
         self._count(user, len(source) + SCRIPT_OVERHEAD_BYTES)
         while self._bytes > SCRIPT_CACHE_BYTES_MAX:
             largest = max([(size, each) for each, size in self._bytes_by_user.items()])[1]
             sources = self._sources[largest]
             while sources and self._bytes > SCRIPT_CACHE_BYTES_MAX:
-                self._count(largest, -len(sources.popitem(last=False)[1]) - SCRIPT_OVERHEAD_BYTES)
+                evicted = sources.popitem(last=False)[1]
+                del self._names[largest][evicted]
+                self._count(largest, -len(evicted) - SCRIPT_OVERHEAD_BYTES)
             if not sources:
                 self.flush(largest)
 
     def flush(self, user: int) -> None:
         """Removes all scripts of the user."""
         self._sources.pop(user, None)
+        self._names.pop(user, None)
         self._bytes -= self._bytes_by_user.pop(user, 0)
 
     def _count(self, user: int, size: int) -> None:

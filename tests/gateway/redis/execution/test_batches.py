@@ -100,7 +100,7 @@ def test_slow_scripts_do_not_delay_the_commit_of_those_before_them() -> None:
     interpreter = servers.by_node[leader]._interpreter
     wires = servers.send_together([INCR], ["MULTI", slow, slow, "EXEC"], run=False)
     while not any(
-        scripts[0].request[0] == slow[1] for user in interpreter._users.values() for scripts in user.by_sender.values()
+        scripts[0].request[1] == b"named" for user in interpreter._users.values() for scripts in user.by_sender.values()
     ):
         assert leader.scheduler.step()
     leader.clock.advance_ns(BATCH_NS)
