@@ -417,6 +417,9 @@ class Engine:
                 replica.reads.start_round(now_ns, by_lease=self.registry.metadata.settings.read_leases)
             if not leads or replica.needs_reroute:
                 self.router.reroute_queued(replica)
+            if not leads or replica.raft.log.defers_apply:
+                listed = self.metadata.shards.get(replica.shard)
+                replica.maybe_defer_apply(now_ns, is_changing=listed is None or listed.change is not None)
             if replica.raft.has_ready():
                 takes_entries = not replica.unapplied and self._unapplied_bytes < UNAPPLIED_BYTES_MAX
                 ready = replica.raft.ready(apply=takes_entries)

@@ -36,6 +36,11 @@ APPLY_ENTRIES_MAX = 64
 alone would admit tens of thousands of small entries, and a node that replays them would be silent for longer than an
 election timeout.
 """
+DEFERRED_ENTRIES_MAX = 16
+DEFERRED_BYTES_MAX = 4 << 10
+"""With `defers_apply`, entries gather until they reach one of these limits. Applying that much takes about as long as a
+fast sync, so it hardly delays the next acknowledgement.
+"""
 
 
 class LogReader(Protocol):
@@ -88,6 +93,7 @@ class RaftLog:
         "applied",
         "applying",
         "commit",
+        "defers_apply",
         "durable",
         "last_index",
         "last_term",
@@ -140,6 +146,8 @@ class RaftLog:
         """Whether a write to the disk is stalled; the caller sets it. Such a replica does not campaign: it could not
         persist its own vote, and would only disrupt the group.
         """
+        self.defers_apply = False
+        """Whether a few small committed entries wait to be applied together with later ones; the caller sets it."""
         self._writes: deque[_PendingWrite] = deque()
         self._restoring: SnapshotMeta | None = None
         """The snapshot that was received and is not installed yet, or None."""
@@ -345,6 +353,12 @@ class RaftLog:
 
     def can_apply(self) -> bool:
         """Returns whether there are committed, durable entries that can be handed out for apply now."""
+        if (
+            self.defers_apply
+            and self.commit - self.applying < DEFERRED_ENTRIES_MAX
+            and self._recent_bytes < DEFERRED_BYTES_MAX
+        ):
+            return False
         return (
             self.applying < self.commit
             and self.applying < self.durable

@@ -1957,6 +1957,14 @@ def idempotency_keys_not_copied(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
 
 
+# --- Deferred apply: caught by tests/shard/replica/test_deferred_apply.py ---------------------------------------------
+
+
+@_bug("a follower defers entries although a client waits for them", "a batch must not wait for a timer", "tests")
+def readers_wait_for_a_batch(patch: Patches) -> None:
+    patch.set(Replica, "note_reader", lambda self, now_ns: None)
+
+
 # --- Lost writes ------------------------------------------------------------------------------------------------------
 
 

@@ -20,7 +20,7 @@ from functools import partial
 from itertools import islice
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NO_REPLICA, Index, Term
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.ready import RaftRole, Ready, data_bytes_of
@@ -55,6 +55,8 @@ WORK_PER_LOG_BYTE = 128
 / WORK_PER_LOG_BYTE)` bytes of log, where `work` is its cost in a `WorkBudget`. So the default of
 `storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds to replay.
 """
+READER_NS = 2_000_000_000
+"""For this long after `note_reader`, a follower defers no entry. It exceeds the longest tick and wait for a lock."""
 
 
 class Replica:
@@ -119,7 +121,8 @@ class Replica:
         self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
         self._entry_work_bytes = 0
         """The cost so far of applying the first entry of `unapplied`, in the bytes that a `WorkBudget` counts."""
-        self._pauses_between_entries = False
+        self._pauses_between_entries = self._has_applied_in_tick = False
+        self._has_reader_until_ns = 0
         self._when_applied: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
         """A log index, and the function to call after its entry is applied and before the next one is."""
 
@@ -186,6 +189,7 @@ class Replica:
         then does not campaign, and fails its proposed writes unless it still leads.
         """
         self.raft.log.write_stalled = log_hangs
+        self.raft.log.defers_apply = self._has_applied_in_tick = False
         if log_hangs and not self.is_leader:
             # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the
             # writes now, so that their clients turn to the next leader.
@@ -344,6 +348,25 @@ class Replica:
 
     # --- Applying committed entries -----------------------------------------------------------------------------------
 
+    def note_reader(self, now_ns: int) -> None:
+        """Notes that a request or a watcher waits for this replica's state."""
+        self._has_reader_until_ns = now_ns + READER_NS
+
+    def maybe_defer_apply(self, now_ns: int, *, is_changing: bool) -> None:
+        """Lets a follower without readers apply its entries in batches, which takes less CPU time. It defers them only
+        while more arrive, until the next tick at most, and never during a split or membership change (`is_changing`).
+        """
+        if self.reads or self.writes:
+            self.note_reader(now_ns)
+        self.raft.log.defers_apply = (
+            self.raft.role is RaftRole.FOLLOWER
+            and self._has_applied_in_tick
+            and self.raft.log.has_unwritten()
+            and now_ns >= self._has_reader_until_ns
+            and self.is_open
+            and not (is_changing or self.shard == CATALOG_SHARD)
+        )
+
     def on_ready(self, ready: Ready, now_ns: int) -> None:
         """Queues the committed entries of `ready` for `apply`, and passes its read indexes to the waiting reads."""
         if ready.committed:
@@ -371,6 +394,7 @@ class Replica:
                 break
             if not self.unapplied or budget.spent():
                 break
+        self._has_applied_in_tick = True
         self.clock.on_applied(machine.clock_ms, now_ns)
         if machine.applied_index > self.raft.applied:
             self.log.committed = machine.applied_index

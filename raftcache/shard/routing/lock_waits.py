@@ -80,6 +80,7 @@ class LockWaits:
         if replica is not None and replica.is_open:
             waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * NS_PER_MS, (request.deadline_ns - now_ns) // 2)
             self.unchecked.setdefault(replica.shard, {})[lock] = None
+            replica.note_reader(now_ns)
             self._ready_queue.add(replica)
 
     def on_applied(self, replica: Replica) -> None:

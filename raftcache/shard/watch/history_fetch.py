@@ -220,6 +220,8 @@ class HistoryFetcher:
 
     def request_commit_push(self, shard: ShardId) -> None:
         """Asks the shard's leader to announce each commit at once. Calls in quick succession send only one request."""
+        if (replica := self._registry.local(shard)) is not None:
+            replica.note_reader(self._clock.monotonic_ns())
         leader = self._registry.remote_leader(shard)
         told, at = self._push_requested.get(shard, (None, 0))
         if leader is not None and (leader != told or self._timers.now - at >= PUSH_COMMITS_TICKS // 3):
