@@ -37,15 +37,17 @@ from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.clock import NS_PER_MS
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
-from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
+from raftcache.errors import Overloaded, RaftCacheError, ScriptNotCached, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.commands import scripts
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import CallExecutor
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
@@ -1228,6 +1230,18 @@ def publishers_forgotten(patch: Patches) -> None:
 @_bug("a script goes on after a call whose reply it does not use has failed", "MongoDB: unacknowledged writes", "tests")
 def posted_error_ignored(patch: Patches) -> None:
     patch.set(scripts, "is_error", lambda reply: False)
+
+
+@_bug("a leader runs the rest of a call whose script it has lost", "Redis: NOSCRIPT inside MULTI", "tests")
+def lost_script_fails_alone(patch: Patches) -> None:
+    def restore(self: ScriptTransfer, call: LeaderCall) -> None:
+        try:
+            original(self, call)
+        except ScriptNotCached:
+            for position in call.hashed or []:
+                call.commands[position][0] = b"EVALSHA"
+
+    original = patch.set(ScriptTransfer, "restore", restore)
 
 
 # --- Redis collections ------------------------------------------------------------------------------------------------

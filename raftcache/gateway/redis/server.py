@@ -35,14 +35,17 @@ from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import CallExecutor
+from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.ids import NodeId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
+from raftcache.shard.rpc.endpoint import OnResponse
 
 
 class RedisServer:
@@ -77,6 +80,7 @@ class RedisServer:
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)
+        scripts = self.dispatcher.scripts
         self.commands: list[RedisCommand[RedisClient]] = [
             *strings.COMMANDS,
             *bitmaps.COMMANDS,
@@ -94,7 +98,7 @@ class RedisServer:
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *ScriptCommands(gateway, node, self._interpreter, self._speculator, self.table).commands(),
+            *ScriptCommands(env, scripts.cache, self._interpreter, self._speculator, self.table).commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
             *config.COMMANDS,
@@ -108,7 +112,7 @@ class RedisServer:
         self.table.add(self.commands)
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
-        env.rpc.serve_direct(LEADER_CALL, self._executor.on_call)
+        env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
         self._waiters = WaiterRegistry(env)
         self._executor.on_written = self._waiters.on_written
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
@@ -148,6 +152,11 @@ class RedisServer:
         # It stays below 2**53, the largest integer of JavaScript.
         number = ((self.env.node_id & 0xF_FFFF) << 32) + stats.connections_total
         return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
+
+    def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
+        call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
+        self.dispatcher.scripts.restore(call)
+        self._executor.start(call, done)
 
     def _on_turn(self) -> None:
         """Does one event-loop iteration's work on the connections, blocked commands, leader calls and scripts."""

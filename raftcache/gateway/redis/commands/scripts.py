@@ -1,7 +1,7 @@
 """The scripting commands: EVAL, EVALSHA and SCRIPT.
 
-The client's node caches the scripts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader,
-a script is one command of a `LeaderCall`: the `LuaInterpreter` runs it, and its `redis.call`s run on the call's
+The client's node caches the scripts and turns EVALSHA into EVAL, so it can always give a leader the source. At the
+slot's leader, a script is one command of a `LeaderCall`: the `LuaInterpreter` runs it, and its `redis.call`s run on a
 `SlotView`. Only their effect enters the log. A script first gets a speculative run, together with the scripts that
 follow it in its batch (see `lua.speculation`).
 
@@ -21,7 +21,6 @@ from typing import Any, Final
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
-from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
@@ -69,8 +68,8 @@ from raftcache.gateway.redis.protocol.replies import (
 )
 from raftcache.gateway.redis.protocol.rpcs import FLUSH_SCRIPTS, LOAD_SCRIPT
 from raftcache.gateway.redis.state.broadcast import Broadcast
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
-from raftcache.node.node import Node
 from raftcache.statemachine.model.results import ValueType
 
 RIGHTS_CACHED_MAX: Final = 256
@@ -220,17 +219,21 @@ class ScriptCommands:
     """Implements EVAL, EVALSHA and SCRIPT for one node."""
 
     def __init__(
-        self, gateway: Gateway, node: Node, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
+        self,
+        env: RedisEnv,
+        cache: ScriptCache,
+        interpreter: LuaInterpreter,
+        speculator: Speculator,
+        table: CommandTable,
     ) -> None:
-        self._gateway = gateway
         self._interpreter = interpreter
         self._speculator = speculator
         self._table = table
-        self._cache = ScriptCache()
+        self._cache = cache
         self._decoded_rights: dict[bytes, KeyRights] = {}
         """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
-        self._loads = Broadcast(node, LOAD_SCRIPT, self._on_loaded)
-        self._flushes = Broadcast(node, FLUSH_SCRIPTS, self._cache.flush)
+        self._loads = Broadcast(env.node, LOAD_SCRIPT, self._on_loaded)
+        self._flushes = Broadcast(env.node, FLUSH_SCRIPTS, self._cache.flush)
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""
@@ -449,7 +452,7 @@ class ScriptCommands:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         user = _user_of(client)
         request = [_parse_shebang(source)[0]]
-        deadline_ns = self._gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
+        deadline_ns = client.env.gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
             if not isinstance(outcome, EncodedReply) or is_error(outcome.data):

@@ -37,15 +37,14 @@ from raftcache.errors import (
 )
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
+from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import REDIS_SERVER, ShardId
@@ -76,6 +75,7 @@ class Dispatcher(SenderContext):
         super().__init__(services, Tracker(services, table))
         self.local_reads: LocalReads = LocalReads(self, table, executor)
         env = services.env
+        self.scripts: ScriptTransfer = ScriptTransfer(env)
         self._gateway = env.gateway
         self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
@@ -259,8 +259,7 @@ class Dispatcher(SenderContext):
         try:
             if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
-            message = encode_leader_call(call, self._now_ns, self._gateway.limits.transaction_bytes_max)
-            self.env.call_leader(shard, LEADER_CALL, message, partial(self._on_call_response, attempt), deadline_ns)
+            self.scripts.send(call, self._now_ns, partial(self._on_call_response, attempt))
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 

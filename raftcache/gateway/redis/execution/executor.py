@@ -50,12 +50,11 @@ from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, suspend
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply, Request
@@ -119,12 +118,10 @@ class CallExecutor:
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
 
-    def on_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
-        """Accepts an encoded `LeaderCall`. `done` later gets the encoded `LeaderResult`, or an error."""
-        self.start(decode_leader_call(message, self._gateway.clock.monotonic_ns()), done)
-
     def start(self, call: LeaderCall, done: OnResponse[bytes], read_index: ReadIndex | None = None) -> None:
-        """Starts a call. With `read_index`, a read-only one runs at a follower too, unless it proves to need the leader."""
+        """Starts a call. `done` later gets the encoded `LeaderResult`, or an error. With `read_index`, a read-only call
+        runs at a follower too, unless it proves to need the leader.
+        """
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             done(Overloaded("requests in flight have reached their memory limit at the replica"))

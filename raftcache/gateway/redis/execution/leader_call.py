@@ -42,6 +42,8 @@ class LeaderCall:
     """The user's encoded `KeyRights`, which limit what the call's scripts may do. If empty, scripts can use no key."""
     timeout_ns: int = 0
     """The time that was left when the call was sent. It travels in place of `deadline_ns`, because clocks differ."""
+    hashed: list[U32] | None = None
+    """The positions of the EVALs that travel with a SHA-1 in place of their source."""
     deadline_ns: Local[int] = 0
 
 

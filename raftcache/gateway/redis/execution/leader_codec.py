@@ -15,12 +15,8 @@ _CALL: Final[DataclassFormat[LeaderCall]] = DataclassFormat("a leader call", {1:
 LEADER_RESULT: Final[DataclassFormat[LeaderResult]] = DataclassFormat("the result of a leader call", {1: LeaderResult})
 
 
-def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
-    """Sets the call's `timeout_ns` to the time from `now_ns` to its deadline, and returns the encoded call.
-
-    Raises: `BatchTooLarge`, before any data is copied, if the call has too many arguments or more than `bytes_max`
-    bytes.
-    """
+def check_leader_call(call: LeaderCall, bytes_max: int) -> None:
+    """Raises `BatchTooLarge` if the call has too many arguments or more than `bytes_max` bytes."""
     check_call_size(arguments=sum(len(arguments) for arguments in call.commands))
     size = CALL_HEAD_BYTES + sum(len(version) for version in call.watch_versions)
     size += sum(encoded_command_bytes(arguments) for arguments in call.commands)
@@ -28,6 +24,10 @@ def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
         raise BatchTooLarge(
             f"the commands on one slot have {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
         )
+
+
+def encode_leader_call(call: LeaderCall, now_ns: int) -> bytes:
+    """Sets the call's `timeout_ns` to the time from `now_ns` to its deadline, and returns the encoded call."""
     call.timeout_ns = max(0, call.deadline_ns - now_ns)
     return _CALL.encode(call)
 
