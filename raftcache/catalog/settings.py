@@ -144,8 +144,8 @@ class ClusterSettings:
         default=True,
         metadata=_declare(
             "balance.leaders",
-            description="Whether the shards' preferred leaders are spread evenly over the nodes, and moved off "
-            "nodes that lag.",
+            description="Whether the shards' preferred leaders are spread evenly over the nodes, moved off "
+            "nodes that lag, and moved to the nodes that send most of their requests.",
         ),
     )
     balance_after_ms: int = field(default=MINUTE_MS, metadata=_declare("balance.after", "ms", 1_000, DAY_MS))

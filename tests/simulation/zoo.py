@@ -1343,6 +1343,16 @@ def balance_without_margin(patch: Patches) -> None:
     patch.set(score, "MARGIN", 0.5)
 
 
+@_bug("balancing takes a leader from the node that sends its requests", "no step undoes another", "one sender")
+def sender_not_kept(patch: Patches) -> None:
+    def balance_leaders(self: Any) -> planner.Decisions:
+        self._kept.clear()
+        # A plan that has just moved a leader would otherwise even the nodes out with another one.
+        return iter(()) if self._leader_changes else original(self)
+
+    original = patch.set(planner._Planner, "balance_leaders", balance_leaders)
+
+
 @_bug(
     "new voters get their votes one at a time", "four voters in three zones do not survive a zone", "shrinking shards"
 )

@@ -42,6 +42,10 @@ sooner.
 """
 SUSPECT_WAITS: Final = 10
 """How long replica moves avoid a node after a replica has failed there, in multiples of `balance.after`."""
+SENDER_SHARE_MIN: Final = 2 / 3
+"""The share of a leader's requests that makes a node the *main sender*. Two equal senders stay well below it."""
+SENDER_RATE_MIN: Final = 5
+"""The fewest requests per second of a main sender. Probes and idle workers of job queues send fewer."""
 
 
 @dataclass(slots=True)
@@ -127,6 +131,32 @@ class ShardStats:
     """The number of the balancing round in which the shard's leader last reported."""
     load: float = 0.0
     """The shard's requests per second, as a moving average over `balance.after`."""
+    sender: NodeId | None = None
+    """The last voter's node that was the main sender in a round."""
+    forwarded_ms: int = 0
+    """For how long in this term `sender` has been the main sender in every round, without being the leader."""
+    led_ms: int = 0
+    """For how long the shard has had its leader."""
+    moves: int = 0
+    """How often the leadership has lately gone to a main sender. Each time doubles the wait for the next."""
+
+    def record_senders(self, led: ShardLoad, passed_ms: int, wait_ms: int) -> None:
+        """Compares `led` with `report`, which is `passed_ms` older. `wait_ms` is `balance.after`."""
+        last, leader, forwarded_ms, self.forwarded_ms = self.report, led.live_voters[0], self.forwarded_ms, 0
+        self.led_ms = self.led_ms + passed_ms if led.term == last.term else 0
+        if self.led_ms >= 2 * wait_ms << DOUBLINGS_MAX:
+            self.moves = 0
+        if leader == self.sender != last.live_voters[0]:
+            self.moves = min(self.moves + 1, DOUBLINGS_MAX)
+        if (led.term, led.live_voters) == (last.term, last.live_voters):
+            needed = max(SENDER_SHARE_MIN * (led.sent - last.sent), SENDER_RATE_MIN * passed_ms / 1_000, 1)
+            for node, now, before in zip(led.live_voters, led.sent_by_voters, last.sent_by_voters, strict=False):
+                if now - before >= needed:
+                    self.forwarded_ms = forwarded_ms + passed_ms if node == self.sender != leader else 0
+                    self.sender = node
+
+    def is_sender_steady(self, settings: ClusterSettings) -> bool:
+        return self.forwarded_ms >= settings.balance_after_ms << self.moves
 
 
 class ClusterStats:
@@ -186,4 +216,5 @@ class ClusterStats:
                 passed_ms = at_ms - known.at_ms
                 load = 1_000 * (led.requests - known.report.requests) / passed_ms
                 known.load += (load - known.load) * passed_ms / (passed_ms + mean_ms)
+            known.record_senders(led, at_ms - known.at_ms, mean_ms)
             known.report, known.at_ms, known.round = led, at_ms, self.round

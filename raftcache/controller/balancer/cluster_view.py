@@ -115,6 +115,10 @@ class ShardView:
     """The live nodes to which the shard's leader cannot copy a replica, each with the reason in words."""
     slots: int = 0
     """The number of the shard's slots."""
+    sender: NodeId | None = None
+    """The node that last sent most of the leader's requests."""
+    sender_may_lead: bool = False
+    """Whether `sender` has forwarded them for long enough, and reaches all nodes."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -136,7 +136,7 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
         if job.origin.by == BY_PLANNER and job.state in (JobState.QUEUED, JobState.RUNNING):
             if spec.action != "add" and spec.receiver is not None and spec.receiver in metadata.nodes:
                 moving[spec.shard] = MoveReplica(spec.shard, spec.node, spec.receiver, job.origin.reason)
-    blocked = blocked_receivers(metadata, stats)
+    blocked, cut_off = blocked_receivers(metadata, stats), stats.broken_links()
     stopped = {replica for each in stats.nodes.values() for replica in each.stopped_for(settings.heal_after_ms)}
     views = []
     for number, shard in sorted(metadata.shards.items()):
@@ -158,6 +158,9 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             blocked=blocked.get(number, {}),
             slots=sum([hi - lo for lo, hi in shard.ranges]),
         )
+        if measured is not None:
+            view.sender = measured.sender
+            view.sender_may_lead = measured.is_sender_steady(settings) and measured.sender not in cut_off
         views.append(view)
     return views
 

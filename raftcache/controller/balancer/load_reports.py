@@ -37,6 +37,10 @@ class ShardLoad(NamedTuple):
     """The number of requests that the leader's replica has received so far."""
     live_voters: list[NodeId]
     """The nodes whose voters are in sync, with the leader's own node first."""
+    sent: int = 0
+    """The requests of clients that all nodes have sent to the leader's replica so far."""
+    sent_by_voters: tuple[int, ...] = ()
+    """The part of `sent` from each of `live_voters`."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -157,4 +161,6 @@ class LoadReporter:
             node = self._registry.node_of(peer)
             if node is not None and raft.is_transfer_candidate(peer):
                 live_voters.append(node)
-        return ShardLoad(replica.shard, raft.term, replica.space.state_bytes, replica.requests_received, live_voters)
+        size, requests, senders = replica.space.state_bytes, replica.requests_received, replica.requests_by_sender
+        by_voters = tuple([senders.get(node, 0) for node in live_voters])
+        return ShardLoad(replica.shard, raft.term, size, requests, live_voters, sum(senders.values()), by_voters)

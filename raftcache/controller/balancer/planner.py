@@ -6,11 +6,14 @@ urgent first:
     relieve    move leaders off a lagging node, and replicas off a disk that is filling up
     spread     move replicas of a shard out of a host, zone or rack that they share
     balance    even out replicas by number and size, then leaders by number and load
+    follow     move a leader with CPU time to spare to the node that sends most of its requests
 
 Rules of this file:
 - every move exchanges one voter for another, so a shard keeps its number of voters;
 - no step undoes a more urgent one, and each balancing step lowers the sum of the squares of the nodes' scores
   (`LoadScore`). So planning converges;
+- a node that is not busy *keeps* the busiest shard whose requests it sends. Balancing moves its other leaders instead,
+  and a leader follows its requests only to a node that will keep it. So neither undoes the other;
 - moves in progress count as done. Otherwise every round would send more replicas to the emptiest node;
 - a replica counts as lost only if its shard's leader has lost contact with it too. While many nodes are unreachable
   nothing moves: the network is the likelier cause, and the other nodes have enough to do;
@@ -67,6 +70,10 @@ SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
 LOAD_NOISE: Final = 0.2
 """The fraction by which a node's request rate varies by chance. A smaller difference causes no leader change."""
+BUSY_CPU_PERCENT: Final = 70
+"""The CPU use, in per cent of one core, from which a leader counts as busy."""
+SPARE_CPU_PERCENT: Final = 50
+"""A leader follows its requests only while neither node uses more. Serving the clients too costs it 1.3 times as much."""
 
 Decisions = Iterator[Decision | None]
 """The planner's output. It yields None after about each pass over the nodes, so that the caller can pause and let the
@@ -90,6 +97,7 @@ def plan(cluster: ClusterView) -> Decisions:
         if not cluster.is_splitting:
             yield from planner.balance_replicas()
     if settings.balance_leaders and not cluster.operator_active and not planner.moves:
+        yield from planner.follow_senders()
         yield from planner.balance_leaders()
 
 
@@ -159,6 +167,10 @@ class _Planner:
         self._leaders = LoadScore(
             {shard.shard: shard.load for shard in cluster.shards}, small=SMALL_LOAD, noise=LOAD_NOISE
         )
+        at_sender = [
+            shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.sender in shard.voters[:1]
+        ]
+        self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.load)}
         for shard in cluster.shards:
             for node in shard.voters:
                 self._replicas.add(shard.shard, node)
@@ -303,6 +315,22 @@ class _Planner:
                 yield None
             yield None
 
+    def follow_senders(self) -> Decisions:
+        """Yields changes of preferred leaders to the nodes that send most of their requests, which saves those a hop."""
+        for shard in sorted([each for each in self._shards if each.sender_may_lead], key=lambda each: -each.load):
+            source, target = shard.voters[0], shard.sender
+            if target is None or target not in shard.voters[1:] or shard.shard == CATALOG_SHARD:
+                continue
+            if (
+                self._leader_changes < LEADER_CHANGES_MAX
+                and self._is_healthy_and_idle(shard)
+                and self._eligible_nodes.issuperset((source, target))
+                and max(self._nodes[source].cpu_percent, self._nodes[target].cpu_percent) <= SPARE_CPU_PERCENT
+                and (target not in self._kept or shard.load > 2 * self._kept[target].load)
+            ):
+                self._kept[target] = shard
+                yield self._prefer_leader(shard, target, f"node {self._name(target)} sends most of its requests")
+
     def balance_leaders(self) -> Decisions:
         """Yields changes of preferred leaders, from the nodes with the highest scores to those with the lowest."""
         scores = self._leaders
@@ -316,6 +344,7 @@ class _Planner:
                     next_leader is not None
                     and scores.move_improves(number, source, next_leader)
                     and self._is_healthy_and_idle(shard)
+                    and (shard is not self._kept.get(source) or self._nodes[source].cpu_percent >= BUSY_CPU_PERCENT)
                 ):
                     yield self._prefer_leader(
                         shard,

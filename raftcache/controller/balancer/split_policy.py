@@ -24,7 +24,7 @@ from raftcache.catalog.placement import shards_to_cover
 from raftcache.config.quantities import MIB, format_size
 from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth, ShardView
 from raftcache.controller.balancer.convert import BY_PLANNER
-from raftcache.controller.balancer.planner import SMALL_BYTES, SMALL_LOAD, SPARE_BYTES
+from raftcache.controller.balancer.planner import BUSY_CPU_PERCENT, SMALL_BYTES, SMALL_LOAD, SPARE_BYTES
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId, Slot
 from raftcache.shard.split.split_point import SplitPoint, SplitPoints
@@ -34,8 +34,6 @@ HALF_PERCENT_MIN: Final = 20
 """Each child of an automatic split must get at least this percentage of the parent's size or load. Such a split point
 always exists, unless a single slot holds over 60 %.
 """
-BUSY_CPU_PERCENT: Final = 70
-"""The CPU use, in per cent of one core, from which a leader counts as busy."""
 HOT_SHARE: Final = 1.5
 """A shard is hot if its request rate is at least this many times the mean rate per node. Under even load no shard is
 hot, so a cluster that is busy everywhere is not split.

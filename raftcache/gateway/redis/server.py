@@ -156,6 +156,8 @@ class RedisServer:
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
         self.dispatcher.scripts.restore(call)
+        if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
+            replica.count_sent(from_node, len(call.commands))
         self._executor.start(call, done)
 
     def _on_turn(self) -> None:

@@ -20,7 +20,7 @@ from functools import partial
 from itertools import islice
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, Term
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.ready import RaftRole, Ready, data_bytes_of
@@ -135,6 +135,8 @@ class Replica:
         self.commands_applied = 0
         self.requests_received = 0
         """The number of reads and writes that were queued here. The balancer measures the replica's load by it."""
+        self.requests_by_sender: dict[NodeId, int] = {}
+        """How many requests of clients each node has sent to this replica as their leader."""
         self.slot_sampler = SlotSampler(self.replica_id)
         self._reported_log_regressions = 0
 
@@ -278,6 +280,9 @@ class Replica:
             else:
                 self.requests_received += request.operation.operation_count()
                 self.reads.enqueue(request)
+
+    def count_sent(self, sender: NodeId, requests: int) -> None:
+        self.requests_by_sender[sender] = self.requests_by_sender.get(sender, 0) + requests
 
     def enqueue_stale(self, reads: list[Request]) -> None:
         """Queues stale reads, which the next `serve_reads` serves from the state as it is."""

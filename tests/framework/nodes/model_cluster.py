@@ -52,11 +52,16 @@ class ModelCluster:
         self.lagging: set[int] = set()
         self.sizes: Counter[int] = Counter()
         self.loads: Counter[int] = Counter()
+        self.senders: dict[int, dict[int, float]] = {}
+        """For each shard, the share of its requests that each node sends."""
+        self.cpu_percents: Counter[int] = Counter()
         self.disks: dict[int, int] = {}
         self.survey = ClusterStats()
         self.moving: dict[ShardId, MoveReplica] = {}
         self._now_ms = 0
         self._requests: Counter[int] = Counter()
+        self._terms: Counter[int] = Counter()
+        self._sent: Counter[tuple[int, int]] = Counter()
         self._lost_ms: Counter[int] = Counter()
 
     def grow(self, by: int) -> None:
@@ -108,21 +113,34 @@ class ModelCluster:
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)
-                led[up[0]].append(ShardLoad(shard, 1, self.sizes[shard], self._requests[shard], up))
+                for node, share in self.senders.get(shard, {}).items():
+                    self._sent[shard, node] += int(share * self.loads[shard] * ROUND_MS / 1_000)
+                total, sent = self._requests[shard], tuple(self._sent[shard, node] for node in up)
+                led[up[0]].append(ShardLoad(shard, self._terms[shard], self.sizes[shard], total, up, total, sent))
         reports = {
             node: LoadReport(self._now_ms, self._lost_ms[node], free_bytes[node], True, False, led[node])
             for node in self.nodes
         }
         self.survey.record_round(reports | dict.fromkeys(self.down), ROUND_MS, self.settings)
         nodes = {
-            node: NodeView(f"n{node}", self.site(node), watched.health(self.settings), free_bytes[node])
+            node: NodeView(
+                f"n{node}",
+                self.site(node),
+                watched.health(self.settings),
+                free_bytes[node],
+                cpu_percent=self.cpu_percents[node],
+            )
             for node, watched in self.survey.nodes.items()
         }
         return ClusterView(self.settings, nodes, [self._view(shard, heard.get(shard, ())) for shard in self.voters])
 
     def _view(self, shard: ShardId, heard: tuple[NodeId, ...]) -> ShardView:
         load, move = round(self.survey.shards[shard].load) if heard else 0, self.moving.get(shard)
-        return ShardView(shard, tuple(self.voters[shard]), heard, self.sizes[shard], load, move is not None, move)
+        view = ShardView(shard, tuple(self.voters[shard]), heard, self.sizes[shard], load, move is not None, move)
+        if heard:
+            stats = self.survey.shards[shard]
+            view.sender, view.sender_may_lead = stats.sender, stats.is_sender_steady(self.settings)
+        return view
 
     def _carry_out(self, decision: Decision) -> None:
         match decision:
@@ -136,5 +154,6 @@ class ModelCluster:
                 assert target not in self.down, decision
                 self.voters[shard].remove(target)
                 self.voters[shard].insert(0, target)
+                self._terms[shard] += 1
             case CancelMove(shard):
                 del self.moving[shard]

@@ -246,6 +246,8 @@ class Plan:
     """Whether the balancer runs, and an operator submits jobs; see `workloads.jobs`."""
     changes_replica_count: bool = False
     """Whether that operator also changes the replica count; see `workloads.replica_count`."""
+    has_sender: bool = False
+    """Whether the balancer runs, and one node sends most requests of a shard; see `workloads.senders`."""
     lasting_fault: str = ""
     """One of `LASTING_FAULTS`, or "" for a run without the tolerance phase."""
     zones: int = 1
@@ -304,7 +306,7 @@ class Plan:
             client_cache_delegation_ms=self.delegation_ms,
             client_cache_copies_max=self.copies_max,
         )
-        if self.planner:
+        if self.planner or self.has_sender:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0, split=self.auto_split)
         return replace(settings, heal=False, balance=False, balance_leaders=False, split=False)
 
@@ -1078,6 +1080,20 @@ def _shrinking_shards(plan: Plan, script: _Script) -> Plan:
     return replace(plan, slow_node_ticks=0, cancels=0.0, clients=0, delay_ms_max=1, sync_ms_max=2)
 
 
+def _one_sender(plan: Plan, script: _Script) -> Plan:
+    """Each node leads one shard, and the only client stays at one node."""
+    return replace(
+        plan, has_sender=True, shards=3, clients=0, counters=0, pipelines=0, slow_node_ticks=0, sync_ms_max=2
+    )
+
+
+def _failing_sender(plan: Plan, script: _Script) -> Plan:
+    """A leader follows its requests, while other clients work and nodes are cut off."""
+    draw = script.draw
+    script.every(2_000, lambda t: Fault(t, "isolate", draw.randint(1, 3), for_ms=draw.choice([300, 1_200])))
+    return replace(_one_sender(plan, script), clients=1, pause_ms_max=400)
+
+
 def _late_copies(plan: Plan, script: _Script) -> Plan:
     """New caching clients read keys with a TTL long after the last log entry, while the clocks drift apart."""
     script.faults += [Fault(2_400 + 200 * each, "caching client", how="close", number=each) for each in range(5)]
@@ -1142,6 +1158,8 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "slow learner": _slow_learner,
     "restarted children": _restarted_children,
     "shrinking shards": _shrinking_shards,
+    "one sender": _one_sender,
+    "failing sender": _failing_sender,
     "late copies": _late_copies,
     "short memory": _short_memory,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
@@ -1212,6 +1230,7 @@ def _with_planner(plan: Plan, nodes: int = 0) -> Plan:
     return replace(
         plan,
         planner=True,
+        has_sender=plan.seed >= FIRST_FRESH_SEED and random.Random(f"sender {plan.seed}").random() < 0.5,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
         shards=draw.choice([2, 4]),
         zones=draw.choice([1, 2, 3]),

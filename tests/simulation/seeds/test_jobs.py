@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.faults.plan import changing_replica_count, draw_plan
+from tests.simulation.faults.plan import changing_replica_count, draw_plan, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 
 
@@ -48,3 +48,17 @@ def test_the_replica_count_goes_up_and_down_under_faults() -> None:
 def test_a_loss_of_failure_tolerance_is_caught(name: str) -> None:
     """Each deliberate bug in a change of the replica count violates the invariant within a few seeds."""
     assert_caught(name, changing_replica_count, by="failure tolerance")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["one sender", "failing sender"])
+def test_a_leader_moves_to_its_sender(name: str) -> None:
+    """The node that sends a shard's requests becomes its preferred leader, and no invariant is violated."""
+    assert_passes_with({"sender preferred"}, partial(targeted, name=name))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_flapping_leader_is_caught() -> None:
+    """A balancer that ignores the senders takes the leadership back."""
+    assert_caught("sender_not_kept", partial(targeted, name="one sender"), by="leader flaps")

@@ -15,6 +15,7 @@ Workloads for one feature, each with its own invariants:
 - `redis_collections`: queues and hashes, through the Redis server.
 - `watches`: watchers that stall and resume.
 - `jobs`: the balancer, jobs, and a lost node.
+- `senders`: a client at one node, to which its leader moves.
 - `replica_count`: the same, while the replica count changes.
 - `splits`: shards that are split, and clients with old shard maps.
 - `client_cache`: caching clients, and writers of the keys that they cache.

@@ -16,6 +16,7 @@ from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS, SingleR
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
 Outcome = Result | RaftCacheError | None
@@ -51,9 +52,16 @@ class Feature:
         pause_ns = self.random.randint(1, most_ms) * NS_PER_MS
         self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
-    def ask(self, operation: Operation, done: Callable[[Outcome], None], token: IdempotencyToken | None = None) -> None:
-        """Sends `operation` once, through a random node, and calls `done` with the outcome. In a world with caching
-        clients, one of their caches may answer a `Get` instead.
+    def ask(
+        self,
+        operation: Operation,
+        done: Callable[[Outcome], None],
+        token: IdempotencyToken | None = None,
+        *,
+        through: SimulatedNode | None = None,
+    ) -> None:
+        """Sends `operation` once, by default through a random node, and calls `done` with the outcome. In a world with
+        caching clients, one of their caches may answer a `Get` instead.
         """
         if isinstance(operation, Get) and (hit := self.world.read_cached(operation)) is not None:
             self.world.checker.count(f"cache hits of {type(self).__name__}")
@@ -63,7 +71,7 @@ class Feature:
         if not nodes:
             self.world.after(100 * NS_PER_MS, lambda: done(None), kind=EventKind.CLIENT)
             return
-        node = self.random.choice(nodes)
+        node = through or self.random.choice(nodes)
         request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
         request.idempotency = token
         sink = SingleReplySink(node, node.generation, done)

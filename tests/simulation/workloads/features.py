@@ -19,6 +19,7 @@ from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
 from tests.simulation.workloads.redis_collections import HashWorkload, PopWorkload, QueueWorkload
 from tests.simulation.workloads.replica_count import ReplicaCountWorkload
+from tests.simulation.workloads.senders import SenderWorkload
 from tests.simulation.workloads.splits import SplitWorkload
 from tests.simulation.workloads.watches import WatchWorkload
 
@@ -50,6 +51,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     """
     if plan.idempotency_ttl_ms:
         return [*features_of(replace(plan, idempotency_ttl_ms=0)), IdempotencyWorkload]
+    if plan.has_sender:
+        return [*features_of(replace(plan, has_sender=False)), SenderWorkload]
     if plan.caching_clients:
         return [*features_of(replace(plan, caching_clients=0)), CacheReaders, CacheWriters]
     if plan.calls_all_shards:

@@ -102,6 +102,8 @@ class WorldObserver(NoObserver):
         world.checker.count(name)
         if name == "shard_time_resumed":
             world.outages.append((world.now_ns, fields["shard"], fields["passed_ms"]))  # type: ignore[arg-type]
+        if name == "leader_preferred" and "sends most" in str(fields["reason"]):
+            world.checker.count("sender preferred")
         if name == "replies_lost":
             # The router goes on when a reply sink raises. Here the sink is a simulated client, so that is a violation.
             world.fail("exception", f"node {self._node.node}: {fields}")

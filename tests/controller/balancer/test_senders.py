@@ -1,0 +1,160 @@
+"""A leader moves to the node that sends most of its requests, and the rest of the balancer agrees."""
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raftcache.controller.balancer.cluster_view import NodeHealth
+from raftcache.controller.balancer.planner import plan
+from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.nodes.balanced_cluster import cluster, configure
+from tests.framework.nodes.cluster import SHARD, InProcessCluster
+from tests.framework.nodes.model_cluster import ModelCluster
+
+
+def with_sender(shards: int = 1, load: int = 100, **settings: int) -> ModelCluster:
+    """Returns three steady nodes. Node 1 leads shard 1, and node 2 begins to send all its requests."""
+    model = ModelCluster(3, shards, **settings)
+    model.settle()
+    model.loads[1], model.senders[1] = load, {2: 1}
+    return model
+
+
+@pytest.mark.parametrize(("shards", "load"), [(1, 100), (3, 100), (3, 10_000), (9, 100)])
+def test_leader_moves_once_after_a_minute_and_others_make_room(shards: int, load: int) -> None:
+    """Balancing evens the leaders out with other shards, and leaves the moved one alone when its load ends."""
+    model = with_sender(shards, load)
+    assert [] == model.run(3)
+    assert [2] == [each.target for each in model.settle() if each.shard == 1]
+    assert max(model.carried(led=True)) - min(model.carried(led=True)) <= 1
+    model.loads.clear()
+    assert [] == model.run(50)
+
+
+@pytest.mark.parametrize(("load", "shares"), [(2, {2: 1}), (100, {2: 0.6, 0: 0.4}), (100, {2: 0.3, 7: 0.7})])
+def test_leader_stays_without_a_main_sender(load: int, shares: dict[int, float]) -> None:
+    """Few requests, a narrow majority, and a node without a replica move nothing."""
+    model = with_sender(load=load)
+    model.senders[1] = shares
+    assert [] == model.run(20)
+
+
+def test_bursts_move_nothing() -> None:
+    """Loads that each last less than a minute do not add up."""
+    model = with_sender()
+    for load in [100, 0] * 10:
+        model.loads[1] = load
+        assert [] == model.run(2)
+
+
+@pytest.mark.parametrize("node", [1, 2])
+@pytest.mark.parametrize(
+    "trouble", [{"cpu_percent": 55}, {"accepts_replicas": False}, {"health": NodeHealth.UNPROVEN}, {"suspect": True}]
+)
+def test_leader_stays_unless_both_nodes_are_well_and_have_time(node: int, trouble: dict[str, object]) -> None:
+    """A node that is half busy, drained, slow or suspect prevents the move."""
+    model = with_sender()
+    model.run(3)
+    view = model.next_view()
+    assert any(plan(view))
+    assert not any(plan(replace(view, nodes=view.nodes | {node: replace(view.nodes[node], **trouble)})))
+
+
+def test_switch_and_missing_voter_prevent_the_move() -> None:
+    """No leader moves while `balance.leaders` is off, or while a voter is down."""
+    assert [] == with_sender(balance_leaders=False).run(20)
+    model = with_sender(heal_after_ms=10**9)
+    model.down = {0}
+    assert [] == model.run(20)
+
+
+def test_wait_doubles_with_each_move_and_is_forgotten() -> None:
+    """Clients that always leave the leader's node cause ever fewer transfers."""
+    model = with_sender()
+
+    def minutes_to_move() -> int:
+        model.senders[1] = {model.voters[1][1]: 1}
+        return next(rounds for rounds in range(200) if model.run()) // 3
+
+    assert [1, 2, 4, 8, 16, 32, 32] == [minutes_to_move() for _ in range(7)]
+    model.run(200)
+    assert 1 == minutes_to_move()
+
+
+def test_busy_node_does_not_keep_a_shard() -> None:
+    """Balancing may take any leadership from a busy node, also the one whose requests it sends."""
+    for cpu_percent, moved in ((60, 2), (90, 1)):
+        model = with_sender(3)
+        model.voters[1], model.cpu_percents[2] = [2, 1, 0], cpu_percent
+        model.next_view()
+        assert [moved] == [each.shard for each in model.settle()]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_leaders_come_to_rest_wherever_the_clients_are(seed: int) -> None:
+    """Clients of many shards at one or two nodes neither gather the leaders there, nor make them flap under noise."""
+    draw = random.Random(seed)
+    model = ModelCluster(3, draw.choice([2, 3, 6, 12]))
+    loads = {shard: draw.choice([0, 10, 20, 20, 40]) for shard in model.voters if shard}
+    model.senders = {shard: {draw.randint(0, seed % 2): 1} for shard in loads}
+    moved = []
+    for _ in range(150):
+        for shard, load in loads.items():
+            model.loads[shard] = int(load * draw.uniform(0.7, 1.3))
+        moved += [each.shard for each in model.run() if "sends most" in each.reason]
+    assert len(set(moved)) == len(moved)
+    assert max(model.carried(led=True)) - min(model.carried(led=True)) <= 1
+
+
+def preferred_under(nodes: InProcessCluster, send: Callable[[], object], ticks: int = 40) -> list[object]:
+    """Calls `send` in every tick, and returns the names of the nodes that the balancer has preferred."""
+    for _ in range(ticks):
+        send()
+        nodes.tick()
+    return [event["to"] for node in nodes for event in node.observer.of("leader_preferred")]
+
+
+def test_leader_follows_forwarded_writes() -> None:
+    """In whole nodes the leadership arrives at the sender, and its writes are no longer forwarded."""
+    nodes = cluster("balance.after 1s", spares=0)
+    nodes.make_leader(nodes[2])
+    assert ["n3"] == preferred_under(nodes, lambda: nodes.put(nodes[3], b"k"), 200)
+    forwarded = nodes[3].engine.router.forwarded
+    nodes.put(nodes[3], b"k")
+    assert (True, forwarded) == (nodes[3].leads(SHARD), nodes[3].engine.router.forwarded)
+
+
+def test_clients_that_route_to_the_leader_change_no_preference() -> None:
+    """A node that leads for a while does not become the preferred one because clients have followed it."""
+    nodes = cluster("balance.after 1s", spares=0)
+    nodes.make_leader(nodes[3])
+    assert [] == preferred_under(nodes, lambda: nodes.put(nodes[3], b"k"))
+
+
+def test_reads_that_a_follower_serves_attract_no_leader() -> None:
+    """They need one round trip at either node."""
+    nodes = cluster("balance.after 1s", spares=0)
+    nodes.make_leader(nodes[2])
+    assert [] == preferred_under(nodes, lambda: nodes.get(nodes[3], b"k"))
+
+
+def test_sender_with_a_broken_link_gets_no_leader() -> None:
+    """The clients of a node that it cannot reach would lose the shard."""
+    nodes = cluster("balance.after 1s", "balance off")
+    nodes.make_leader(nodes[2])
+    nodes.cut(nodes[3], nodes[4])
+    assert [] == preferred_under(nodes, lambda: nodes.put(nodes[3], b"k"))
+
+
+@pytest.mark.parametrize("command", ["SET k v", "HINCRBY h f 1"])
+@pytest.mark.parametrize(("senders", "expected"), [((3,), ["n3"]), ((2, 3), [])])
+def test_redis_commands_count_for_their_node(command: str, senders: tuple[int, ...], expected: list[str]) -> None:
+    """Fast paths and leader calls count once each, also at the leader's own node."""
+    servers = RedisServers()
+    nodes = servers.nodes
+    nodes.make_leader(nodes[2])
+    configure(nodes, "balance.after 1s")
+    wires = [servers.connect(nodes[each]) for each in senders]
+    assert expected == preferred_under(nodes, lambda: [wire.call(command) for wire in wires])
