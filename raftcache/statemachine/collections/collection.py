@@ -22,9 +22,7 @@ class EncodedCollection:
 
     root: bytes
     spliced: list[tuple[int, bytes]]
-    """`(page number, encoded splices)` for each new or changed page. Splices are the byte edits that turn the page's
-    old content into the new.
-    """
+    """`(page number, encoded splices)` for each new or changed page; see `model/splices.py`."""
     freed: list[int]
     """The ascending numbers of the stored pages that the collection no longer uses."""
     footprint: int
@@ -44,9 +42,7 @@ class Collection:
         self.trees = trees
         """The B+trees. The first has one item for each element. A sorted set has a second, ordered by score."""
         self.seed = 0
-        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, so that clients cannot
-        choose fields whose hashes collide.
-        """
+        """The seed of the hash by which a `FieldMap` is ordered. It is random, so clients cannot cause collisions."""
         self.state = b""
         """Extra data that is specific to the collection's type, such as the last id of a stream."""
         self.events: list[bytes] = []
@@ -85,9 +81,7 @@ class Collection:
             target.move_to_pages()
 
     def encode_leaves(self) -> Iterator[None]:
-        """Encodes the changed leaves in short steps, between which it yields, so that `encode` has little left to do.
-        Only `encode` may be called afterwards.
-        """
+        """Does most of the work of `encode` in short steps. Only `encode` may be called afterwards."""
         for tree in self.trees:
             yield from tree.encode_leaves(self._spliced)
 

@@ -122,9 +122,7 @@ class FieldMap:
         return digest[:_HASH_BYTES] + field
 
     def _add_hashes(self, leaf: Leaf, field: bytes, value: bytes) -> None:
-        """Converts a map that outgrows its single `leaf` to pages, prefixing each field with its hash. It also sets
-        `field` to `value`.
-        """
+        """Converts a map that outgrows its single `leaf` to pages, and sets `field` to `value`."""
         self.collection.pager.source.count_added_bytes(leaf.size + len(field) + len(value))
         items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
         items[self._key_of(field)] = value

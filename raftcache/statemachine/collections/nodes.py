@@ -29,9 +29,7 @@ class TreeNode:
         self.size = size
         """The approximate length of the encoded node in bytes, which decides when it splits or merges."""
         self.owner = owner
-        """The token (`Pager.owner`) of the pager that may change this node in place, or None if the node is unchanged
-        since it was read. Any other pager must copy the node first.
-        """
+        """The `Pager.owner` that may change this node in place, or None if the node is unchanged since it was read."""
         self.number = 0
         """The number of the page that stores this node, or 0 if it has none yet or is the top of its tree."""
         self.stored = b""
@@ -96,9 +94,7 @@ class Branch(TreeNode):
         """The page number of each child. A changed child gets its number only when the tree is encoded."""
         self.counts: list[int] = columns[2]
         self.footprints: list[int] = columns[3]
-        """The bytes charged to the quota for each child's subtree. For a changed child, the value is set only when the
-        tree is encoded.
-        """
+        """The quota bytes of each child's subtree. A changed child gets them only when the tree is encoded."""
         self.children = children
         """Each child that is in memory, and None for the others."""
 

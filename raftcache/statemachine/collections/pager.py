@@ -67,14 +67,10 @@ class Pager:
         self.freed = freed
         """The numbers of the stored pages that the trees no longer use."""
         self.owner = object()
-        """A unique token that marks the tree nodes which were copied or created through this pager. Only those may be
-        changed in place.
-        """
+        """A unique token that marks the tree nodes which this pager has copied or created, and may change in place."""
 
     def fork(self, source: PageSource) -> "Pager":
-        """Returns the pager for a copy-on-write fork of the collection. The fork must copy an existing tree node before
-        changing it.
-        """
+        """Returns the pager for a copy-on-write fork of the collection, which owns no tree node yet."""
         return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
 
     def new_number(self) -> int:

@@ -35,9 +35,7 @@ class EntryStream:
         self._tree = collection.trees[0]
         state = collection.state or bytes(2 * STREAM_ID_BYTES + 8)
         self.last_id = state[:STREAM_ID_BYTES]
-        """The id of the last entry that was appended, unless `set_state` has changed it. The next entry's id must be
-        higher. Removing entries does not change it.
-        """
+        """The id above which the next entry's must be. Removing entries does not change it."""
         self.max_deleted_id = state[STREAM_ID_BYTES : 2 * STREAM_ID_BYTES]
         """The highest id that `remove` has removed, or `ZERO_ID`."""
         self.entries_added = int.from_bytes(state[2 * STREAM_ID_BYTES :], "big")
@@ -59,9 +57,7 @@ class EntryStream:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
     def remove_oldest(self, count: int) -> Iterator[None]:
-        """Removes the first `count` entries, which must exist, without reading most of them. It yields between the
-        steps of a long removal.
-        """
+        """Removes the first `count` entries, which must exist, in steps and without reading most of them."""
         return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:

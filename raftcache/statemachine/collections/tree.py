@@ -41,8 +41,7 @@ told apart by reading the children, so that very long members cannot make branch
 """
 
 _DIVIDE_CHILDREN_MIN: Final = 4
-"""A branch with fewer children is never split, so that a tree's depth stays logarithmic even with long separator keys.
-"""
+"""A branch with fewer children is never split, so that the depth stays logarithmic even with long separator keys."""
 
 REMOVED_AT_ONCE_MAX: Final = 2048
 """The most items that are removed as one range without pausing for the event loop."""
@@ -162,9 +161,7 @@ class CountedTree:
             self._rebalance_top(0)
 
     def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
-        """Removes `count` items from the beginning if `first` is set, or else from the end. It yields between the steps
-        of a long removal.
-        """
+        """Removes the `first` or last `count` items, and yields between the steps of a long removal."""
         step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
         while count:
             part = min(step, count)
@@ -198,9 +195,7 @@ class CountedTree:
         self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
 
     def move_to_pages(self) -> None:
-        """Moves the items that are stored inline in the top node to one or more pages. It does nothing if the tree
-        already has pages.
-        """
+        """Moves the items of a tree that has no pages from its top node to pages."""
         if self.only_leaf() is not None:
             self._add_level(0)
             while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _DIVIDE_CHILDREN_MIN:
@@ -346,9 +341,7 @@ class CountedTree:
         return branches, node
 
     def _owned(self, node: TreeNode) -> TreeNode:
-        """Returns a version of `node` that may be changed in place: `node` itself if it is owned, or else a copy. A
-        node that is not owned may be shared with a fork of the tree.
-        """
+        """Returns `node` if it is owned, and otherwise an owned copy."""
         pager = self._pager
         if node.owner is pager.owner:
             return node
@@ -494,9 +487,7 @@ class CountedTree:
             return
 
     def _is_large_leaf(self, branch: Branch, at: int) -> bool:
-        """Returns whether the child at `at` is a leaf larger than a page. It does not read a leaf whose recorded size
-        exceeds two pages.
-        """
+        """Returns whether the child at `at` is a leaf larger than a page, without reading a much larger one."""
         if branch.level > 1:
             return False
         if branch.children[at] is None and branch.footprints[at] > node_footprint(2 * self._pager.page_bytes):
@@ -518,10 +509,7 @@ class CountedTree:
         return [0, top.fields()], node_footprint(top.size)
 
     def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Appends the page number and byte edits of each changed leaf to `spliced`, and frees the leaf's memory, so
-        that `encode` has little left to do. It yields after the leaves of each branch. Only `encode` may be called
-        afterwards.
-        """
+        """Does the work of `encode` for the leaves in steps, and frees them. Only `encode` may be called afterwards."""
         branches = [self._top]
         while branches:
             branch = branches.pop()
@@ -535,9 +523,7 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Appends the page number and byte edits of each changed node below `branch` to `spliced`. Returns the quota
-        bytes of all nodes below it.
-        """
+        """Does the work of `encode` for the nodes below `branch`, and returns their quota bytes."""
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
                 below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0

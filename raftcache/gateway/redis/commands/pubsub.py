@@ -25,9 +25,7 @@ channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
 
 
 def _check_names(names: list[bytes], *, channels: bool = False) -> None:
-    """Raises `InvalidRequest` for a name longer than `NAME_BYTES_MAX`. If the names are `channels`, those of keyspace
-    notifications may be longer, because they contain a key.
-    """
+    """Raises `InvalidRequest` for a name that is too long. Only `channels` may be longer for a key in them."""
     for name in names:
         extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0
         if len(name) > NAME_BYTES_MAX + extra:
@@ -201,19 +199,15 @@ def _pubsub_numsub(client: RedisClient, names: list[bytes], kind: bytes) -> obje
 
 
 def _check_name(name: bytes, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`."""
     _check_names([name])
 
 
 def _no_keys(*parameters: object) -> list[bytes]:
-    """Declares that a pub/sub command has no keys to be routed by. Redis Cluster routes a shard channel like a key, but
-    here every node serves every channel.
-    """
+    """Returns no keys to route by. Unlike in Redis Cluster, every node serves every shard channel."""
     return []
 
 
 def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
-    """Returns the definitions of the subscribe and unsubscribe commands for one kind of subscription."""
     names = KEYS if kind == SHARDED else STRINGS
     return [
         RedisCommand(

@@ -336,9 +336,7 @@ class ScriptCommands:
         )
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
-        """Returns a deferred reply that speculatively runs the script `code`, together with the scripts that directly
-        follow it in its batch. Returns None if `code` should get an ordinary run.
-        """
+        """Returns a deferred reply that speculatively runs `code` and the scripts directly after it, if it may."""
         if not self._speculator.accepts(view.call.user, code):
             return None
         group = ScriptGroup(view.call.user, view.call.deadline_ns)
@@ -356,9 +354,7 @@ class ScriptCommands:
         return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
 
     def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
-        """Adds a command to `group`, with the current values of its keys, if it is a script that can run speculatively.
-        Returns whether it was added.
-        """
+        """Adds a command and its keys' values to `group` if it can run speculatively, and returns whether it can."""
         if len(arguments) > 3 + SCRIPT_PARTS_MAX:
             return False
         size = 0
@@ -388,11 +384,7 @@ class ScriptCommands:
     def _start_group(
         self, group: ScriptGroup, lookahead: Lookahead, scripts: list[list[bytes]], done: Callable[[object], None]
     ) -> None:
-        """Starts the speculative runs of `group`. `scripts` holds the arguments of each of its commands.
-
-        When the runs end, their transcripts are stored in `lookahead`, and `done` gets `NOT_RUN`. A speculative run
-        changes no keys, so the command must be run again to verify and apply its transcript.
-        """
+        """Runs `group`, whose commands are `scripts`. `done` gets `NOT_RUN` once `lookahead` has their transcripts."""
 
         def on_transcripts(transcripts: list[Transcript]) -> None:
             lookahead.transcripts.clear()
@@ -409,7 +401,6 @@ class ScriptCommands:
     # --- The script cache ---------------------------------------------------------------------------------------------
 
     def _on_loaded(self, request: tuple[int, bytes]) -> None:
-        """Caches a script that SCRIPT LOAD has sent to all nodes. `request` is the user's id and the source."""
         user, source = request
         self._cache.add(user, source)
 
@@ -420,9 +411,7 @@ class ScriptCommands:
         self._cache.add(_user_of(client), source)
 
     def _cache_load(self, client: RedisClient, source: bytes) -> None:
-        """Caches the script of a SCRIPT LOAD inside MULTI at once, because an EVALSHA in the same transaction needs the
-        source when it is queued.
-        """
+        """Caches the script at once inside MULTI, where a later EVALSHA needs it when it is queued."""
         if client.transaction.open:
             self._cache.add(_user_of(client), source)
 
@@ -483,12 +472,10 @@ class ScriptCommands:
 
 
 def _user_of(client: RedisClient) -> int:
-    """Returns the id of the user whose part of the script cache the client uses."""
     return client.access.permissions.user_id
 
 
 def _check_source(source: bytes, limits: LimitsSection) -> None:
-    """Raises `BatchTooLarge` if a script is larger than `limits.transaction_bytes_max`."""
     if len(source) > (bytes_max := limits.transaction_bytes_max):
         raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
 

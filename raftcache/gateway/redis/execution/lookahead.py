@@ -11,22 +11,16 @@ from typing import Final
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 
 NOT_RUN: Final = object()
-"""Stands in for a script's reply when only its speculative run has finished. The executor records no reply for it, and
-runs the same command again.
-"""
+"""Stands in for a script's reply after its speculative run. The executor then runs the same command again."""
 
 
 class Mispredicted(Exception):
-    """Raised when a command of a script has got another reply than the script's speculative run has assumed. The leader
-    call's writes are then void, and it must run again.
-    """
+    """A script's command has got another reply than the predicted one, so its leader call must run again."""
 
 
 @dataclass(slots=True)
 class Transcript:
-    """What a script did in a speculative run, in which the replies to its commands were predicted. The run is valid if
-    those commands really get those replies.
-    """
+    """What a script did in a speculative run. The run is valid if its commands really get the predicted replies."""
 
     calls: list[list[bytes]]
     """The arguments of each command that the script has called, in order."""
@@ -37,17 +31,13 @@ class Transcript:
 
 
 class Lookahead:
-    """The Redis commands of one batch that have not run yet, and the transcripts of its scripts' speculative runs. In a
-    *speculative run*, a script gets predicted replies to the commands that it calls.
-    """
+    """The commands of one batch that have not run yet, and the transcripts of the scripts among them."""
 
     def __init__(self, calls: list[LeaderCall]) -> None:
         self.speculates = True
         """Whether scripts of the batch may run speculatively. They may not once a prediction was wrong."""
         self.given_up = 0
-        """How many speculative runs of the batch were abandoned. Scripts are sent to the Lua process in groups, and an
-        abandoned run wastes the rest of its group. To waste less, the group size is halved each time.
-        """
+        """How many speculative runs were abandoned. Each wastes the rest of its group, and so halves the group size."""
         self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
         """The arguments of the next scripts in order, each with its transcript, or None if its run was abandoned."""
         self._calls = deque(calls)

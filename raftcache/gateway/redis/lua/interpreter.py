@@ -72,9 +72,7 @@ class _UserScripts:
 
     def __init__(self) -> None:
         self.by_sender: OrderedDict[int, deque[ScriptRun]] = OrderedDict()
-        """The scripts by client connection, in the order in which the connections are served. The limit on waiting
-        requests bounds their number.
-        """
+        """The scripts by connection, in the order of service. The limit on waiting requests bounds their number."""
         self.process: LuaProcess | None = None
         """The process to which the first script has been sent, or None if that script has not begun."""
         self.request: list[bytes] | None = None
@@ -173,9 +171,7 @@ class LuaInterpreter:
         script.done(outcome)
 
     def _take_process(self, scripts: _UserScripts) -> LuaProcess | None:
-        """Detaches the Lua process from the user's current script, which has finished or failed. Returns the process
-        for the caller to reuse or end, or None if the script never started.
-        """
+        """Detaches the process from a script that has ended. Returns it, or None if the script never started."""
         process, scripts.process, scripts.request = scripts.process, None, None
         if process is not None:
             self._running_count -= 1
@@ -192,9 +188,7 @@ class LuaInterpreter:
         )
 
     def _step(self, scripts: _UserScripts, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
-        """Starts `script` if necessary, and handles at most one message from its Lua process. Returns the script's
-        outcome, or None while it runs.
-        """
+        """Starts `script` if necessary, and handles at most one message. Returns its outcome, or None while it runs."""
         late, process = now_ns >= script.deadline_ns, scripts.process
         if late and process is None:
             return DeadlineExpired("the deadline passed while other scripts ran")

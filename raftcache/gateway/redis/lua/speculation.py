@@ -41,15 +41,11 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 
 SCRIPTS_MAX: Final = 64
-"""The most scripts in a `ScriptGroup`. A message to the Lua process is also full once it has this many. Running so many
-scripts takes about 2 ms.
-"""
+"""The number of scripts at which a `ScriptGroup` or a message is full. Running them takes about 2 ms."""
 MESSAGE_BYTES: Final = 256 << 10
 """The size at which a `ScriptGroup` is full. It is also the size at which a message to the Lua process is full."""
 WAITING_BYTES_MAX: Final = 4 << 20
-"""While the unsent `ScriptGroup`s hold this many bytes, further scripts run without speculation. No other limit counts
-the memory of their values.
-"""
+"""While the unsent groups hold this many bytes, scripts get ordinary runs. No other limit counts that memory."""
 SCRIPT_BYTES_MAX: Final = 64 << 10
 """The most bytes of source, keys and arguments of a script that runs speculatively."""
 SCRIPT_PARTS_MAX: Final = 32
@@ -57,32 +53,23 @@ SCRIPT_PARTS_MAX: Final = 32
 VALUE_BYTES_MAX: Final = 1024
 """The longest value that is sent to the Lua process. A script whose key holds a longer one runs without speculation."""
 BACKOFF_RUNS: Final = 16
-"""After a speculative run of a script fails, this many of its next runs skip speculation. A script that always fails
-thus wastes few round trips, and one that rarely fails is soon tried again.
-"""
+"""The length of a backoff. A script that always fails wastes few round trips, and any other is soon tried again."""
 BACKOFFS_MAX: Final = 1024
 """The most scripts for which a failed speculative run is remembered. Beyond that, all are forgotten."""
 
 _SENDER: Final = -1
-"""The made-up connection number of all speculative runs. The interpreter serves connections round-robin, so together
-these runs get the share of one connection.
-"""
+"""The `ScriptRun.sender` of all speculative runs, which together get the share of one connection."""
 
 
 class ScriptGroup:
-    """Consecutive scripts of one slot and user, which are sent to a Lua process together for a speculative run. The
-    group also carries the initial values of their keys.
-    """
+    """Consecutive scripts of one slot and user, with the initial values of their keys."""
 
     def __init__(self, user: int, deadline_ns: int) -> None:
         self.user = user
-        """The id of the user whose scripts these are."""
         self.deadline_ns = deadline_ns
         """The monotonic time by which the first script must have ended."""
         self.keys: set[bytes] = set()
-        """The keys whose values are sent to the Lua process with the group's scripts."""
         self.sources: list[bytes] = []
-        """The source of each script, in order."""
         self.size = 0
         """The bytes of the values and scripts that have been added."""
         self._key_parts: list[bytes] = []
@@ -107,15 +94,11 @@ class ScriptGroup:
 
 
 OnTranscripts = Callable[[list[Transcript]], None]
-"""A callback that gets the transcripts of a group's scripts, in order. The list ends before the first script whose
-speculative run failed.
-"""
+"""A callback that gets the transcripts of a group's scripts in order, up to the first run that was given up."""
 
 
 class Speculator:
-    """Sends groups of scripts to the Lua processes for speculative runs, in which the replies to their commands are
-    predicted. If such a run fails, the script gets a backoff: a number of ordinary runs, without prediction.
-    """
+    """Sends groups of scripts to the Lua processes. A script whose run fails gets a *backoff* of ordinary runs."""
 
     def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:
         """The speculator calls `schedule` when it has work, and the owner must then call `flush`."""
@@ -130,9 +113,7 @@ class Speculator:
         """The number of ordinary runs left in each script's backoff. The key is `hash(source) + user`."""
 
     def accepts(self, user: int, source: bytes) -> bool:
-        """Returns whether a script should run speculatively. It must have no backoff, and the unsent groups must hold
-        less than `WAITING_BYTES_MAX`.
-        """
+        """Returns whether a script should run speculatively."""
         return self._waiting_bytes < WAITING_BYTES_MAX and not (
             self._backoffs and hash(source) + user in self._backoffs
         )
@@ -182,9 +163,7 @@ class Speculator:
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
     ) -> None:
-        """Handles the Lua process's response. Each group's callback gets a `Transcript` for each of its scripts, up to
-        the first that failed. After an error it gets an empty list.
-        """
+        """Gives each group its transcripts, which are none after an error."""
         self._in_flight.remove(sent[0][0].user)
         if self._waiting:
             self._schedule()
@@ -204,16 +183,12 @@ class Speculator:
 
 
 def _abort(request: list[bytes]) -> list[bytes]:
-    """Answers a request from the Lua process with an empty message, which aborts the script. A speculative run must not
-    send requests to the node.
-    """
+    """Aborts the script, because a speculative run must not send requests to the node."""
     return []
 
 
 def _decode_transcripts(data: bytes) -> list[Transcript | None]:
-    """Returns each script's transcript, or None for a run that was given up. A malformed response gives an empty list,
-    because the Lua process is not trusted.
-    """
+    """Returns each script's transcript, or None if it was given up. A malformed response gives an empty list."""
     try:
         return [_decode_transcript(unpack(each)) if each else None for each in unpack(data)]
     except (ValueError, IndexError, struct.error):

@@ -91,12 +91,8 @@ class SubscriberQuery(Struct, array_like=True):
 
 
 SUBSCRIBER_PAGE: Final = MessageCodec(dict[bytes, int], None)
-"""The codec for one page of subscriber counts, by channel or pattern. The counts are split into pages because encoding
-all of them at once would stall the event loop.
-"""
+"""The codec for one page of subscriber counts. Encoding all counts at once would stall the event loop."""
 SubscriberPages = list[bytes] | None
 
 COUNT_SUBSCRIBERS: Final = Rpc(138, SubscriberQuery, SubscriberPages, timeout_ms=4500, request_bytes_max=None)
-"""Returns the receiver's numbers of subscribers by channel or pattern, as encoded `SUBSCRIBER_PAGE`s. It returns None
-if the names would not fit into a reply.
-"""
+"""Returns the receiver's counts as encoded `SUBSCRIBER_PAGE`s, or None if they would not fit into a reply."""

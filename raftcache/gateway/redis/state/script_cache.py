@@ -62,7 +62,6 @@ class ScriptCache:
         self._bytes -= self._bytes_by_user.pop(user, 0)
 
     def _count(self, user: int, size: int) -> None:
-        """Adds `size` bytes, which may be negative, to what the user and the whole cache hold."""
         self._bytes_by_user[user] = self._bytes_by_user.get(user, 0) + size
         self._bytes += size
 

@@ -201,7 +201,6 @@ class SubscriberNodes:
         self.start_timer()
 
     def _send(self, request: _NodesRequest) -> None:
-        """Sends the request's message to each node whose response is missing, unless it is in flight there already."""
         for node in sorted(request.missing - request.in_flight):
             request.in_flight.add(node)
             on_response = partial(self._on_response, request, node)
@@ -238,7 +237,6 @@ class SubscriberNodes:
             self._maybe_finish(request)
 
     def _maybe_finish(self, request: _NodesRequest) -> None:
-        """Calls the request's callback with the nodes' responses, if none is missing."""
         if not request.missing and request in self._requests:
             del self._requests[request]
             request.message = None  # A silent node's RPC keeps the request until its deadline.
@@ -261,9 +259,7 @@ class SubscriberNodes:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Renews the lease, and fails overdue subscriptions and requests. If nodes are slow to respond, it asks the
-        grantors whether they hold a lease, because only then must a request wait for them.
-        """
+        """Renews the lease, fails what is overdue, and asks whether the nodes that are slow to respond hold a lease."""
         self._ticking = False
         self.start_timer()
         self.check_lease()

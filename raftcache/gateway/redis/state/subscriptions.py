@@ -60,7 +60,7 @@ def encode_push(parts: list[object], protocol: int) -> bytes:
 
 
 class PubSub:
-    """Keeps the subscriptions of this node's clients, publishes to all nodes, and delivers incoming messages."""
+    """Keeps the subscriptions of this node's clients, publishes their messages, and delivers incoming ones."""
 
     def __init__(self, env: RedisEnv, connected: dict[int, ClientState]) -> None:
         self.keyspace_subscriptions = 0
@@ -81,13 +81,10 @@ class PubSub:
         env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
 
     def _has_subscribers(self) -> bool:
-        """Returns whether any client of this node has a subscription."""
         return any(self._subscribers.values())
 
     def _disconnect_all(self) -> None:
-        """Disconnects all subscribers after this node was paused or cut off from the catalog. They could miss messages,
-        because other nodes may no longer know that this node has subscribers.
-        """
+        """Disconnects all subscribers, because publishers may no longer know that this node has any."""
         reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
             self.disconnect(client, reason)
@@ -145,7 +142,6 @@ class PubSub:
         return None
 
     def _remove_all(self, client: ClientState, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
-        """Removes a client's ended `subscriptions` from the lookup tables."""
         for kind, names in subscriptions.items():
             for name in names:
                 self._remove(client, kind, name)
@@ -217,9 +213,7 @@ class PubSub:
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[object], None]) -> None:
-        """Publishes `messages` on all nodes without checking for overload. `done` gets the number of receivers or an
-        error.
-        """
+        """Like `publish`, but without the check for overload."""
 
         def add_up(outcome: list[int] | RaftCacheError) -> None:
             done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
@@ -251,13 +245,11 @@ class PubSub:
         self._maybe_drain()
 
     def _maybe_drain(self) -> None:
-        """Starts `_drain`, unless it is running or the queue is empty."""
         if self._queue and not self._draining:
             self._draining = True
             self._env.pacer.run(self._drain(), self._on_drained)
 
     def _drain(self) -> Steps:
-        """Runs the queued deliveries in order."""
         while self._queue:
             result = yield from self._queue[0][0]
             self._end_delivery(result)
@@ -271,13 +263,11 @@ class PubSub:
         self._maybe_drain()
 
     def _end_delivery(self, result: object) -> None:
-        """Removes the first delivery from the queue, and passes its result or error to its callback."""
         _, size, done = self._queue.popleft()
         self._count_queued(-size)
         done(result)
 
     def _count_queued(self, size: int) -> None:
-        """Adds `size`, which may be negative, to the delivery queue's bytes and to the gateway's bytes in flight."""
         self._queued_bytes += size
         self._env.gateway.in_flight.bytes += size
 
@@ -308,18 +298,14 @@ class PubSub:
         return None
 
     def _has_reader(self, pattern: GlobPattern, subject: tuple[str, bytes]) -> bool:
-        """Returns whether some subscriber of `pattern` may read `subject`, which is `(namespace, key)` for a keyspace
-        event and `("", channel)` otherwise.
-        """
+        """Returns whether some subscriber of `pattern` may read `subject` (see `deliver`)."""
         subscribers = self._subscribers[PATTERN].get(pattern.glob, {})
         return any(each.access.may_receive(subject[0], subject[1]) for each in subscribers)
 
     def _push_to_subscribers(
         self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
     ) -> Steps:
-        """Sends the message `parts` to the subscribers of the channel or pattern `name`, and adds the number of
-        receivers to `receivers[0]`. It skips subscribers that may not read `subject` (see `deliver`).
-        """
+        """Does the work of `deliver` for the channel or pattern `name`."""
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection
@@ -348,6 +334,5 @@ def _subscription_bytes(kind: bytes, name: bytes) -> int:
 
 
 def _charge_subscription(client: ClientState, size: int) -> None:
-    """Adds `size` bytes, which may be negative, to the memory that is counted for the client's subscriptions."""
     client.subscriptions_bytes += size
     client.charge(size)

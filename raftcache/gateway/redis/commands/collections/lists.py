@@ -111,9 +111,7 @@ def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, 
 
 
 def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
-    """Runs one attempt of BLPOP or BRPOP: pops from the first list that exists. Returns its key and the element, or
-    nil.
-    """
+    """Runs one attempt of BLPOP or BRPOP. Returns the key of the first list that exists and its element, or nil."""
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             return [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
@@ -123,9 +121,7 @@ def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Ste
 
 
 def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
-    """Runs LMPOP: pops up to `count` elements from the first list that exists. Returns its key and the elements, or
-    nil.
-    """
+    """Runs LMPOP. Returns the key of the first list that exists and up to `count` of its elements, or nil."""
     for at, key in enumerate(keys, 1):
         if view.get(key) is not None:
             popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
@@ -162,11 +158,7 @@ def _llen(view: SlotView, key: bytes) -> object:
 
 
 def _position_of(index: bytes, length: int) -> int:
-    """Converts a Redis list index, where negative numbers count from the end, to a position in `[0, length)`. Returns
-    -1 if it is out of range.
-
-    Raises: `CommandError`.
-    """
+    """Returns the position for an index that may be negative, or -1 if it is out of range. Raises: `CommandError`."""
     number = parse_integer(index)
     return number % length if -length <= number < length else -1
 

@@ -51,9 +51,7 @@ ValueFormat = Callable[[bytes], Any]
 
 
 def remove_named(view: SlotView, key: bytes, names: list[bytes], elements: FieldMap | SortedSet, event: bytes) -> Steps:
-    """Runs HDEL, SREM or ZREM on `elements`, the collection under `key`, which is deleted with its last
-    element. `event` is the name of the keyspace event. Returns the number of elements that it has removed.
-    """
+    """Runs HDEL, SREM or ZREM on `elements`, the collection under `key`. Returns how many it has removed."""
     before = elements.length()
     for at, name in enumerate(names, 1):
         elements.preload(names, at - 1)
@@ -113,9 +111,7 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:
-    """Returns the members in numerical order if all are integers and there are at most `SORTED_INTEGERS_MAX`. Otherwise
-    it returns [].
-    """
+    """Returns the members in numerical order, or [] unless they are at most `SORTED_INTEGERS_MAX` integers."""
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:
         for names, _ in members.chunks():

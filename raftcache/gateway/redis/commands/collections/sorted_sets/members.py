@@ -100,10 +100,7 @@ def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) ->
 
 
 def _read_add_options(reader: ArgumentReader) -> set[bytes]:
-    """Reads the options of ZADD, up to its first score.
-
-    Raises: `CommandError` if options exclude each other, or no pairs of a score and a member follow.
-    """
+    """Reads the options of ZADD, up to its first score. Raises: `CommandError`."""
     options: set[bytes] = set()
     while option := reader.accept_any(_ADD_OPTIONS):
         options.add(option)

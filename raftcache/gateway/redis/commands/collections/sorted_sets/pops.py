@@ -33,9 +33,7 @@ def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> Steps:
 
 
 def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> Steps:
-    """Runs one attempt of BZPOPMIN or BZPOPMAX: pops a member from the first key that exists. Returns [key, member,
-    score], or nil if no key exists.
-    """
+    """Runs one attempt of BZPOPMIN or BZPOPMAX. Returns [key, member, score] for the first key that exists, or nil."""
     key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
@@ -46,9 +44,7 @@ def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> 
 
 
 def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps:
-    """Runs ZMPOP: pops up to `count` members from the first key that exists. Returns that key and the members with
-    their scores, or nil if no key exists.
-    """
+    """Runs ZMPOP. Returns the first key that exists and up to `count` of its members with their scores, or nil."""
     key = yield from _first_existing(view, keys)
     if key is None:
         return NULL_ARRAY

@@ -117,9 +117,7 @@ class _RangeQuery:
         return parse_range(stop, start) if self.reverse and self.by != b"BYRANK" else parse_range(start, stop)
 
     def chunks(self, members: SortedSet, find: RankFinder) -> Iterator[ScoredChunk]:
-        """Returns the members that these options select, in the order of the reply. `find` gives the ranks of the
-        requested range.
-        """
+        """Returns the members that these options select from the range `find`, in the order of the reply."""
         lo, hi = find(members)
         if self.by == b"BYRANK":
             if self.reverse:
@@ -143,9 +141,7 @@ def _zrange(
     by: bytes | None = None,
     reverse: bool | None = None,
 ) -> Steps:
-    """Runs ZRANGE, or an older command such as ZREVRANGE, which presets `by` and `reverse`. Returns the members of a
-    range in order.
-    """
+    """Runs ZRANGE, or an older command such as ZREVRANGE, which presets `by` and `reverse`."""
     query = _RangeQuery(by, reverse)
     find = query.parse(start, stop, options, stores=False)
     chunks = query.chunks(sorted_set_to_read(view, key), find)
@@ -225,9 +221,7 @@ def remove_ranks(
 
 
 def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
-    """Returns whether so little remains outside `ranks` that the range is best removed by copying the rest to a new
-    sorted set. The old set must be large. The copy must need less quota than the old set, and fit into one commit.
-    """
+    """Returns whether so little of a large set remains outside `ranks` that the rest is best copied to a new one."""
     footprint = members.collection.stored_footprint
     if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:
         return False
@@ -259,9 +253,7 @@ def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> I
 
 
 def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
-    """Returns the definition of an older variant of ZRANGE, such as ZREVRANGE, with a fixed kind of range (`by`) and
-    direction.
-    """
+    """Returns the definition of an older variant of ZRANGE, such as ZREVRANGE."""
     return RedisCommand(
         name, "readonly", KEY + STRING + STRING + OPTIONS + fixed(by=by) + fixed(reverse=reverse), _zrange
     )
