@@ -287,7 +287,7 @@ bench bench-collections bench-details bench-cold bench-recovery soak: NATIVE ?= 
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
-bench: native-tree ## Measure the compiled build beside etcd and Valkey (15 minutes).
+bench: native-tree ## Measure the compiled build beside etcd and Valkey (25 minutes).
 	$(WITH_PLOTS) $(RUN) -m benchmarks.overview --output $(RESULTS)/latest.json $(BENCH_ARGS)
 
 # make bench-collections BENCH_ARGS="--only hot-key jobs"      repeats two parts; the others are pinning, large and kills

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 
 OVERRUN_SECONDS_MAX = 120.0
 """How long the tool may run beyond its duration before it counts as stuck."""
-WAIT_FOR_A_REPLICA = (";", "WAIT", "1", "0")
-"""The arguments that make the tool send `WAIT 1 0` together with each command."""
+WAIT_FOR_A_REPLICA = ("WAIT", "1", "0")
 
 
 class LoadFailed(Exception):
@@ -42,10 +41,24 @@ def parse_report(text: str, *, waits: bool) -> ValkeyBenchmarkReport:
 class ValkeyBenchmark:
     """One process of valkey-benchmark against a port of 127.0.0.1. It starts at once, and ends by itself."""
 
-    def __init__(self, port: int, options: Sequence[object], command: Sequence[str], *, waits: bool = False) -> None:
-        """Starts the tool with its own `options`. With `waits`, a `WAIT 1 0` follows each `command`."""
+    def __init__(
+        self,
+        port: int,
+        options: Sequence[object],
+        command: Sequence[str],
+        *,
+        waits: bool = False,
+        times_wait: bool = False,
+    ) -> None:
+        """Starts the tool with its own `options`. With `waits`, a `WAIT 1 0` follows each `command`.
+
+        The tool times only the first reply to what it sends together. With `times_wait` it sends each WAIT with the
+        next command, so that the server replies to both at once, and a latency covers one of each.
+        """
         self._waits = waits
-        arguments = ["--csv", "-p", port, *options, "--", *command, *(WAIT_FOR_A_REPLICA if waits else ())]
+        if waits:
+            command = [*WAIT_FOR_A_REPLICA, ";", *command] if times_wait else [*command, ";", *WAIT_FOR_A_REPLICA]
+        arguments = ["--csv", "-p", port, *options, "--", *command]
         self._process = subprocess.Popen(
             ["valkey-benchmark", *map(str, arguments)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )

@@ -2,6 +2,7 @@
 
 - `systems`: fresh clusters of raftcache and of etcd, behind one interface.
 - `valkey`: a Valkey server, alone, with replicas, or with those and a Sentinel.
+- `delays`: slower links and syncs for all of them.
 - `programs`: checks that etcd, Valkey and Kvrocks are installed, and says how to install them.
 - `measurement`: the record of one load, and the summary of several runs.
 - `statistics`: percentiles, medians and ratios.

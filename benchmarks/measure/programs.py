@@ -45,6 +45,7 @@ VALKEY_BENCHMARK = Program("valkey-benchmark", "9", _INSTALL_VALKEY)
 KVROCKS = Program(
     "kvrocks", "2", "Run `micromamba create -p DIR -c conda-forge kvrocks=2`, and put DIR/bin on the path."
 )
+C_COMPILER = Program("cc", "", "On Debian, run `apt install gcc`.")
 PERF = Program("perf", "", "On Debian, run `apt install linux-perf`.")
 HAPROXY = Program("haproxy", "", "On Debian, run `apt install haproxy`.")
 REDIS_LIBRARIES = Program(

@@ -18,6 +18,8 @@ import grpc
 from benchmarks.load import messages
 from benchmarks.load.messages import ETCD_PUT, ETCD_RANGE
 from benchmarks.measure import prometheus
+from benchmarks.measure.delays import NO_DELAYS, Delays
+from benchmarks.measure.valkey import RedisEndpoint
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.cluster import Cluster, Node, wait_until
@@ -100,6 +102,12 @@ class Raftcache:
         value = response.entry.value if response.HasField("entry") else None
         return value, response.header.revision, response.ByteSize()
 
+    def redis_endpoint(self, *, at_leader: bool = False) -> RedisEndpoint:
+        """Returns the standalone Redis port of a follower of shard 1, or of its leader."""
+        leader = self.leader_node()
+        node = next(node for node in self.cluster.nodes if (node is leader) == at_leader)
+        return RedisEndpoint(int(str(node.settings["listen.redis"]).rpartition(":")[2]), self.processes())
+
     def leaders(self) -> dict[int, str]:
         """Client addresses of the leaders, by shard."""
         info = self.cluster.info()
@@ -156,24 +164,35 @@ class Raftcache:
 
 @contextlib.contextmanager
 def raftcache_cluster(
-    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None, redis: str = ""
+    directory: Path,
+    *,
+    shards: int = 1,
+    grpc_server: str = "http2",
+    release: Path | None = None,
+    redis: str = "",
+    delays: Delays = NO_DELAYS,
 ) -> Iterator[Raftcache]:
     """Runs three fresh nodes with default settings, and deletes their data afterwards.
 
     `shards` may be `DEFAULT_SHARDS`. `release` is the directory or wheel of another build for the nodes to run. With
     `redis`, which is `pinned` or `sharded`, the nodes open their standalone Redis port, with databases of that kind.
+    Leaders then do not follow their clients, which would change a workload between its samples.
     """
     try:
         # An earlier release may call the setting otherwise, so the default is not named.
         settings: dict[str, object] = {} if grpc_server == "http2" else {"grpc.server": grpc_server}
         with contextlib.closing(Cluster(directory, nodes=3, shards=shards, settings=settings)) as cluster:
             for node in cluster.nodes:
-                node.release = release
+                node.release, node.prefix = release, delays.prefix()
+                if delays.round_trip_us:
+                    node.settings["listen.advertise"] = f"peer=127.0.0.1:{delays.link_to(node.peer_port)}"
                 if redis:
                     node.settings["listen.redis"] = f"127.0.0.1:{free_port()}"
                     node.settings["redis.database_kind"] = redis
             cluster.start()
             system = Raftcache(cluster)
+            if redis:
+                system.set("balance.leaders", "off")
             system.settle()
             yield system
     finally:
@@ -194,7 +213,7 @@ class Etcd:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._channels: dict[str, grpc.Channel] = {}
 
-    def start(self) -> None:
+    def start(self, delays: Delays) -> None:
         """Starts the members, and waits for a leader. Raises: `RuntimeError` if a member exits, `TimeoutError` if none
         is elected.
         """
@@ -202,11 +221,12 @@ class Etcd:
         for number in range(3):
             client, peer = ports[2 * number], ports[2 * number + 1]
             self._members.append((f"etcd{number + 1}", f"127.0.0.1:{client}", f"127.0.0.1:{peer}"))
-        initial_cluster = ",".join(f"{name}=http://{peer}" for name, _, peer in self._members)
+        urls = {name: f"http://127.0.0.1:{delays.link_to(int(peer.split(':')[1]))}" for name, _, peer in self._members}
+        initial_cluster = ",".join(f"{name}={url}" for name, url in urls.items())
         for name, client_address, peer_address in self._members:
             home = self._directory / name
             home.mkdir(parents=True)
-            command = ["etcd", "--name", name, "--data-dir", str(home / "data")]
+            command = [*delays.prefix(), "etcd", "--name", name, "--data-dir", str(home / "data")]
             command += [
                 "--listen-client-urls",
                 f"http://{client_address}",
@@ -214,7 +234,7 @@ class Etcd:
                 f"http://{client_address}",
             ]
             command += ["--listen-peer-urls", f"http://{peer_address}"]
-            command += ["--initial-advertise-peer-urls", f"http://{peer_address}"]
+            command += ["--initial-advertise-peer-urls", urls[name]]
             command += ["--initial-cluster", initial_cluster, "--initial-cluster-state", "new"]
             with (home / "log").open("ab") as log:
                 self._processes[name] = subprocess.Popen(
@@ -285,11 +305,11 @@ class Etcd:
 
 
 @contextlib.contextmanager
-def etcd_cluster(directory: Path) -> Iterator[Etcd]:
+def etcd_cluster(directory: Path, delays: Delays = NO_DELAYS) -> Iterator[Etcd]:
     """Three fresh members with default settings, gone afterwards with their data."""
     system = Etcd(directory)
     try:
-        system.start()
+        system.start(delays)
         yield system
     finally:
         system.close()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import redis
 
+from benchmarks.measure.delays import NO_DELAYS, Delays
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_ports
 
@@ -50,7 +51,7 @@ class RedisEndpoint:
 
 
 @contextlib.contextmanager
-def valkey_servers(directory: Path, *, replicas: int) -> Iterator[RedisEndpoint]:
+def valkey_servers(directory: Path, *, replicas: int, delays: Delays = NO_DELAYS) -> Iterator[RedisEndpoint]:
     """Runs a fresh primary with this many replicas, and deletes their data afterwards. Raises: `TimeoutError`."""
     ports = free_ports(1 + replicas)
     processes: dict[str, int] = {}
@@ -58,7 +59,9 @@ def valkey_servers(directory: Path, *, replicas: int) -> Iterator[RedisEndpoint]
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
         for number, port in enumerate(ports):
             name = f"replica{number}" if number else "primary"
-            processes[name] = _start_server(stack, directory / name, port=port, primary_port=ports[0]).pid
+            processes[name] = _start_server(
+                stack, directory / name, port=port, primary_port=ports[0], delays=delays
+            ).pid
         endpoint = RedisEndpoint(ports[0], processes, replicas)
         wait_until(lambda: _is_ready(endpoint), "Valkey to start", START_SECONDS)
         yield endpoint
@@ -135,11 +138,13 @@ def valkey_with_sentinel(directory: Path) -> Iterator[ValkeyWithSentinel]:
 
 
 def _start_server(
-    stack: contextlib.ExitStack, directory: Path, *, port: int, primary_port: int
+    stack: contextlib.ExitStack, directory: Path, *, port: int, primary_port: int, delays: Delays = NO_DELAYS
 ) -> subprocess.Popen[bytes]:
     """Starts a server, which is a replica unless the two ports are equal. It ends when `stack` is closed."""
-    replica_of = ["--replicaof", "127.0.0.1", str(primary_port)] if port != primary_port else []
-    return _start_process(stack, directory, ["valkey-server", "--port", str(port), *OPTIONS, *replica_of])
+    replica_of = ["--replicaof", "127.0.0.1", str(delays.link_to(primary_port))] if port != primary_port else []
+    return _start_process(
+        stack, directory, [*delays.prefix(), "valkey-server", "--port", str(port), *OPTIONS, *replica_of]
+    )
 
 
 def _start_process(stack: contextlib.ExitStack, directory: Path, command: list[str]) -> subprocess.Popen[bytes]:

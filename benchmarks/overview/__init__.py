@@ -7,6 +7,7 @@
 - `redis_collections`: commands on hot and on large collections, and pinned beside sharded databases.
 - `job_queues`: Celery and RQ beside Valkey, also while leaders are killed.
 - `grpc_port`: puts and gets, beside etcd.
+- `network`: both ports with the delays of production, and the round trips of Redis commands.
 - `python_client`: the CPU time of `Client.get`, beside redis-py.
 - `failover`: the time from the death of a leader to the next write.
 - `results`: the result file.

@@ -1,6 +1,6 @@
 """Measures raftcache as its users call it, beside etcd 3.5 and Valkey 9, and says which targets it meets.
 
-The whole run takes about a quarter of an hour on two cores, 16 GB of memory and 20 GB of disk. The result file is saved
+The whole run takes about 25 minutes on two cores, 16 GB of memory and 20 GB of disk. The result file is saved
 after each workload. With --only, the chosen workloads replace their earlier results in it, and the others stay.
 With --collections it measures Redis' collections and job queues instead, in about 20 minutes.
 
@@ -19,11 +19,21 @@ from pathlib import Path
 
 import raftcache
 from benchmarks.measure import machine
-from benchmarks.measure.programs import ETCD, HAPROXY, PERF, REDIS_LIBRARIES, VALKEY_BENCHMARK, VALKEY_SERVER, Program
+from benchmarks.measure.programs import (
+    C_COMPILER,
+    ETCD,
+    HAPROXY,
+    PERF,
+    REDIS_LIBRARIES,
+    VALKEY_BENCHMARK,
+    VALKEY_SERVER,
+    Program,
+)
 from benchmarks.overview import (
     failover,
     grpc_port,
     job_queues,
+    network,
     python_client,
     redis_collections,
     redis_port,
@@ -40,6 +50,8 @@ PARTS: dict[str, tuple[Callable[[Sampler, Sequence[Workload]], None], tuple[Prog
     "redis-set": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
     "redis-lua": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
     "grpc": (grpc_port.measure, (ETCD,)),
+    "delayed": (network.measure_delayed, (ETCD, VALKEY_SERVER, VALKEY_BENCHMARK, C_COMPILER)),
+    "round-trips": (network.measure_round_trips, (C_COMPILER,)),
     "python": (python_client.measure, (VALKEY_SERVER,)),
     "failover": (failover.measure, ()),
     "hot-key": (redis_collections.measure_hot_key, (VALKEY_BENCHMARK,)),

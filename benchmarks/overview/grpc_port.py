@@ -4,10 +4,11 @@ import contextlib
 from collections.abc import Sequence
 from functools import partial
 
+from benchmarks.measure.delays import NO_DELAYS, Delays
 from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.systems import DEFAULT_SHARDS, System, etcd_cluster, raftcache_cluster
 from benchmarks.overview.sampler import Contender, Sampler
-from benchmarks.overview.workloads import ETCD, NO_DEADLINE, ONE_SHARD, RAFTCACHE, Workload
+from benchmarks.overview.workloads import ETCD, NO_DEADLINE, ONE_SHARD, RAFTCACHE, THREE_SHARDS, Workload
 from benchmarks.suite.throughput import Plan, fill, keys_of, random_requests, unary
 
 WARM_UP_SECONDS = 0.3
@@ -16,12 +17,12 @@ FILL_BYTES_MAX = 1 << 19
 FILL_KEYS_MAX = 100
 
 
-def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
+def measure(sampler: Sampler, workloads: Sequence[Workload], delays: Delays = NO_DELAYS) -> None:
     """Starts the systems that the workloads need, and samples each workload on them."""
     clusters = {
-        RAFTCACHE: raftcache_cluster(sampler.scratch / "default", shards=DEFAULT_SHARDS),
-        ONE_SHARD: raftcache_cluster(sampler.scratch / "one"),
-        ETCD: etcd_cluster(sampler.scratch / "etcd"),
+        RAFTCACHE: raftcache_cluster(sampler.scratch / "default", shards=DEFAULT_SHARDS, delays=delays),
+        THREE_SHARDS: raftcache_cluster(sampler.scratch / "three", shards=3, delays=delays),
+        ETCD: etcd_cluster(sampler.scratch / "etcd", delays),
     }
     systems: dict[str, System] = {}
     filled: set[tuple[str, int, int]] = set()
@@ -29,7 +30,7 @@ def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
         for workload in workloads:
             contenders = {}
             for name in workload.systems:
-                cluster = ONE_SHARD if name == NO_DEADLINE else name
+                cluster = RAFTCACHE if name in (ONE_SHARD, NO_DEADLINE) else name
                 if cluster not in systems:
                     systems[cluster] = stack.enter_context(clusters[cluster])
                 keys, value = keys_of(workload.keys), b"v" * workload.value_bytes

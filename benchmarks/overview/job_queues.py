@@ -147,7 +147,10 @@ def measure_rates(sampler: Sampler, workloads: Sequence[Workload]) -> None:
         raftcache_cluster(sampler.scratch / "jobs", redis=PINNED) as ours,
         valkey_servers(sampler.scratch / "jobs-valkey", replicas=2) as theirs,
     ):
-        systems = {RAFTCACHE: (port_of(ours.cluster), ours.processes()), REPLICATED: (theirs.port, theirs.processes)}
+        systems = {
+            RAFTCACHE: (ours.redis_endpoint().port, ours.processes()),
+            REPLICATED: (theirs.port, theirs.processes),
+        }
         for workload in workloads:
             with contextlib.ExitStack() as stack:
                 contenders = {}

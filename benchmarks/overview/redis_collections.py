@@ -119,8 +119,7 @@ def _twice(names: Sequence[str]) -> Iterator[str]:
 def _cluster(sampler: Sampler) -> Iterator[tuple[Raftcache, RedisEndpoint]]:
     """Runs a fresh cluster with one shard and pinned databases. Yields it, and the Redis port of a follower."""
     with raftcache_cluster(sampler.scratch / "collections", redis=PINNED) as ours:
-        follower = next(node for node in ours.cluster.nodes if node is not ours.leader_node())
-        yield ours, RedisEndpoint(int(str(follower.settings["listen.redis"]).rpartition(":")[2]), ours.processes())
+        yield ours, ours.redis_endpoint()
 
 
 def _run(endpoint: RedisEndpoint, commands: Sequence[Command]) -> list[object]:

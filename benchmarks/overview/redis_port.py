@@ -1,17 +1,18 @@
-"""Measures raftcache's standalone Redis port beside Valkey, with valkey-benchmark. All clients connect to one node."""
+"""Measures raftcache's standalone Redis port beside Valkey, with valkey-benchmark. Its clients connect to a follower."""
 
 import contextlib
 import os
 import resource
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from benchmarks.load.valkey_benchmark import LoadFailed, ValkeyBenchmark, ValkeyBenchmarkReport
+from benchmarks.measure.delays import NO_DELAYS, Delays
 from benchmarks.measure.measurement import CpuMeter, Measurement
 from benchmarks.measure.systems import DEFAULT_SHARDS, raftcache_cluster
 from benchmarks.measure.valkey import RedisEndpoint, valkey_servers
 from benchmarks.overview.sampler import Contender, Sampler
-from benchmarks.overview.workloads import RAFTCACHE, REPLICATED, VALKEY, Workload
-from tests.framework.processes.redis_ports import port_of
+from benchmarks.overview.workloads import AT_LEADER, RAFTCACHE, REPLICATED, VALKEY, Workload
 
 RATE_LIMITER = """
 local count = redis.call('INCR', KEYS[1])
@@ -19,6 +20,9 @@ if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end
 return count
 """
 """The script of a rate limiter with a fixed window. Its argument is the window in seconds."""
+CALLS_PER_SCRIPT = 100
+MANY_CALLS = f"for field = 1, {CALLS_PER_SCRIPT} do redis.call('HSET', KEYS[1], field, ARGV[1]) end"
+"""A script whose cost is almost all in its calls."""
 WINDOW_SECONDS = 3600
 """The rate limiter's window. It outlasts the benchmark, so that the counters show how many scripts ran."""
 COUNT_TOLERANCE = 0.2
@@ -30,17 +34,19 @@ FILL_BYTES_MAX = 1 << 20
 FILL_KEYS_MAX = 500
 
 
-def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
+def measure(sampler: Sampler, workloads: Sequence[Workload], delays: Delays = NO_DELAYS) -> None:
     """Starts the systems that the workloads need, and samples each workload on them."""
     systems = {system for workload in workloads for system in workload.systems}
     with contextlib.ExitStack() as stack:
         ours = stack.enter_context(
-            raftcache_cluster(sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=sampler.database_kind)
+            raftcache_cluster(
+                sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=sampler.database_kind, delays=delays
+            )
         )
-        endpoints = {RAFTCACHE: RedisEndpoint(port_of(ours.cluster), ours.processes())}
+        endpoints = {RAFTCACHE: ours.redis_endpoint(), AT_LEADER: ours.redis_endpoint(at_leader=True)}
         for system, replicas in ((VALKEY, 0), (REPLICATED, 2)):
             if system in systems:
-                servers = valkey_servers(sampler.scratch / f"valkey{replicas}", replicas=replicas)
+                servers = valkey_servers(sampler.scratch / f"valkey{replicas}", replicas=replicas, delays=delays)
                 endpoints[system] = stack.enter_context(servers)
         for workload in workloads:
             loads = {
@@ -75,8 +81,8 @@ class RedisLoad:
         self._prefix = f"{'count' if workload.operation == 'script' else workload.value_bytes}:{workload.keys}:"
         key = f"{self._prefix}__rand_int__"
         self._set = ["SET", key, "__data__"]
-        writes = {"set": self._set, "hset": ["HSET", "hash", key, "__data__"]}
-        self._command = writes.get(workload.operation, ["GET", key])
+        commands = {"set": self._set, "hset": ["HSET", "hash", key, "__data__"], "hget": ["HGET", "hash", key]}
+        self._command = commands.get(workload.operation, ["GET", key])
         self._gets_per_second = 0.0
         """The rate of the last sample, from which the rate of the SETs beside the next one follows."""
 
@@ -89,15 +95,24 @@ class RedisLoad:
                 self._command = ["EVALSHA", digest, "1", self._command[1], str(WINDOW_SECONDS)]
                 # The first script starts raftcache's Lua process.
                 client.evalsha(digest, 1, self._key(0), WINDOW_SECONDS)
+            elif workload.operation in ("hget", "hset"):
+                self._fill(lambda values: client.hset("hash", mapping=values))
+            elif workload.operation == "calls":
+                self._command = ["EVALSHA", client.script_load(MANY_CALLS), "1", "calls", "__rand_int__"]
+                client.execute_command(*self._command)
             elif not client.exists(self._key(workload.keys - 1)):
-                step = min(FILL_KEYS_MAX, FILL_BYTES_MAX // workload.value_bytes)
-                for first in range(0, workload.keys, step):
-                    keys = map(self._key, range(first, min(first + step, workload.keys)))
-                    client.mset(dict.fromkeys(keys, b"v" * workload.value_bytes))
+                self._fill(client.mset)
         if workload.write_share:
             # One sample without SETs, and one with too many, find the rate of GETs that the first real sample needs.
             self.sample()
             self.sample()
+
+    def _fill(self, write: Callable[[dict[str, bytes]], object]) -> None:
+        workload = self._workload
+        step = min(FILL_KEYS_MAX, FILL_BYTES_MAX // workload.value_bytes)
+        for first in range(0, workload.keys, step):
+            keys = map(self._key, range(first, min(first + step, workload.keys)))
+            write(dict.fromkeys(keys, b"v" * workload.value_bytes))
 
     def sample(self) -> Measurement:
         """Runs the workload once. An error reply, or data that is not as it should be, makes the measurement invalid."""
@@ -126,7 +141,10 @@ class RedisLoad:
         shared += ["--dbnum", self._endpoint.database]
         options = [*shared, "-c", workload.clients, "-P", workload.pipeline]
         sets_per_second = round(self._gets_per_second * workload.write_share / (1 - workload.write_share))
-        with ValkeyBenchmark(port, options, self._command, waits=self._endpoint.replicas > 0) as measured:
+        waits = self._endpoint.replicas > 0 and workload.operation not in ("get", "hget")
+        with ValkeyBenchmark(
+            port, options, self._command, waits=waits, times_wait=workload.part == "delayed"
+        ) as measured:
             if not sets_per_second:
                 return measured.report(workload.seconds), 0.0
             # One process could mix the commands only by sending them as a pipeline.
@@ -138,9 +156,14 @@ class RedisLoad:
         workload, found = self._workload, []
         if not self._endpoint.has_its_replicas():
             found.append("a replica has lost its connection")
-        if workload.operation != "script":
+        if workload.operation == "calls":
             with self._endpoint.client() as client:
-                sizes = {len(client.get(self._key(number)) or b"") for number in (0, workload.keys - 1)}
+                if (fields := client.hlen("calls")) != CALLS_PER_SCRIPT:
+                    found.append(f"the scripts have written {fields} fields")
+        elif workload.operation != "script":
+            with self._endpoint.client() as client:
+                read = partial(client.hget, "hash") if workload.operation in ("hget", "hset") else client.get
+                sizes = {len(read(self._key(number)) or b"") for number in (0, workload.keys - 1)}
             if sizes != {workload.value_bytes}:
                 found.append(f"a client reads values of {sorted(sizes)} bytes")
         elif workload.keys == 1 and abs(scripts_counted - operations) > COUNT_TOLERANCE * operations + workload.clients:

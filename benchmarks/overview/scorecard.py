@@ -13,6 +13,7 @@ from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.statistics import median_of
 from benchmarks.overview.results import Results, WorkloadResult
 from benchmarks.overview.workloads import (
+    AT_LEADER,
     BASE_MEGABYTES,
     BY_NAME,
     ETCD,
@@ -51,6 +52,16 @@ def _leader_cpu_us(sample: Measurement) -> float:
     return next(iter(sample.cpu_seconds.values())) * 1e6 / sample.operations
 
 
+def busiest_cpu_us(sample: Measurement) -> float:
+    """Returns the microseconds of CPU time per operation of the server that took most."""
+    return max(sample.cpu_seconds.values()) * 1e6 / sample.operations
+
+
+def p50_ms(sample: Measurement) -> float:
+    """Returns the median latency of a sample in milliseconds."""
+    return sample.p50_us / 1000
+
+
 def p99_ms(sample: Measurement) -> float:
     """Returns the p99 latency of a sample in milliseconds."""
     return sample.p99_us / 1000
@@ -75,6 +86,11 @@ def ratios(result: WorkloadResult, figure: Figure, ours: str, theirs: str) -> li
 
 def _times(theirs: str, figure: Figure = rate, ours: str = RAFTCACHE) -> Callable[[WorkloadResult], float]:
     return lambda result: median_of(ratios(result, figure, ours, theirs))
+
+
+def median_detail(name: str, system: str) -> Callable[[WorkloadResult], float]:
+    """Returns a function that gives the median of one of the `details` of a system's samples."""
+    return lambda result: median_of(each.details[name] for each in result.of(system))
 
 
 def _base_and_largest(result: WorkloadResult) -> tuple[Measurement, Measurement]:
@@ -161,15 +177,32 @@ TARGETS = (
     _at_most("bytes of anonymous memory per key, with eviction", "overwrite", _memory_per_key, "190", 130),
     _at_least("GET, 1 client, over one Valkey", "get-1", _times(VALKEY), "0.06", 0.15),
     _at_least("GET, 50 clients, over one Valkey", "get-50", _times(VALKEY), "0.24", 0.4),
-    _at_least("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.35", 0.7),
+    _at_least("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.66", 1),
     _at_least("Lua rate limiter on many keys, over replicated Valkey", "lua-spread", _times(REPLICATED), "0.15", 0.35),
     _at_least("Lua rate limiter on one key, over replicated Valkey", "lua-one-key", _times(REPLICATED), "0.04", 0.35),
     _at_most("caller's CPU time of `Client.get`, over redis-py's", "python-get", _times(REDIS_PY, cpu_us), "3.9", 2),
     _at_most("p99 of puts of 16 KiB, over etcd's", "grpc-put-16k", _times(ETCD, p99_ms), "3 to 5", 1),
-    _at_least("gRPC puts, one shard, over etcd", "grpc-put", _times(ETCD, ours=ONE_SHARD), "3.7", 3.7),
-    _at_least("gRPC gets, one shard, over etcd", "grpc-get", _times(ETCD, ours=ONE_SHARD), "2.4", 2.4),
-    _at_least("gRPC puts, default shards, over etcd", "grpc-put", _times(ETCD), "", 2.5),
-    _at_least("gRPC gets, default shards, over etcd", "grpc-get", _times(ETCD), "", 3),
+    _at_least("gRPC puts, 64 outstanding, over etcd", "grpc-put", _times(ETCD), "1.35", 3),
+    _at_least("gRPC gets, 64 outstanding, over etcd", "grpc-get", _times(ETCD), "1.6", 2.5),
+    _at_least("a lone gRPC put, over etcd", "grpc-put-1", _times(ETCD), "0.74", 1.1),
+    _at_least("gRPC puts of 16 KiB, over etcd", "grpc-put-16k", _times(ETCD), "0.61", 1.1),
+    *(
+        _at_most(
+            f"round trips of {BY_NAME[name].title}, at the leader",
+            name,
+            median_detail("round_trips", AT_LEADER),
+            before,
+            limit,
+        )
+        for name, before, limit in (
+            ("trips-set", "1.4", 1.25),
+            ("trips-get", "1.5", 1.25),
+            ("trips-hset", "1.8", 1.25),
+            ("trips-pipeline", "9", 2),
+        )
+    ),
+    _at_most("round trips of HGET at a follower", "trips-hget", median_detail("round_trips", RAFTCACHE), "2.2", 1.2),
+    _at_most("syncs for 40 pipelined MULTIs", "trips-multi", median_detail("syncs", AT_LEADER), "42", 3),
     _at_most(
         "leader's CPU time of a get with a deadline that differs in every call, over none",
         "grpc-deadline",

@@ -8,6 +8,9 @@ RAFTCACHE = "raftcache"
 """Three nodes with the default number of shards. In the part `size` it is one node with one shard."""
 ONE_SHARD = "raftcache, one shard"
 """Three nodes with one shard."""
+THREE_SHARDS = "raftcache, three shards"
+AT_LEADER = "raftcache, at the leader"
+"""The same nodes as `RAFTCACHE`, whose Redis clients are at a follower."""
 NO_DEADLINE = "raftcache, no deadline"
 """The same nodes as `ONE_SHARD`, called without deadlines. All other gRPC calls have a deadline that differs in each."""
 ETCD = "etcd"
@@ -76,7 +79,38 @@ def _on_one_element(command: str) -> Workload:
     return Workload(command.lower(), "large", command, command, (MANY, FEW), 50, keys=MANY_ELEMENTS)
 
 
-_ALL_GRPC = (RAFTCACHE, ONE_SHARD, ETCD)
+def _delayed_grpc(operation: str, calls: int) -> Workload:
+    name, title = f"delayed-grpc-{operation}-{calls}", f"gRPC {operation}, {calls} outstanding"
+    return Workload(name, "delayed", title, operation, (RAFTCACHE, ETCD), calls, keys=10_000, seconds=2)
+
+
+def _delayed_redis(operation: str, clients: int) -> Workload:
+    name, title = f"delayed-{operation}-{clients}", f"{operation.upper()}, {clients} client{'s' * (clients > 1)}"
+    return Workload(
+        name, "delayed", title, operation, (RAFTCACHE, AT_LEADER, REPLICATED), clients, keys=10_000, seconds=2
+    )
+
+
+def _round_trips(name: str, title: str, commands: str, **others: int) -> Workload:
+    return Workload(f"trips-{name}", "round-trips", title, commands, (RAFTCACHE, AT_LEADER), **others)
+
+
+_ALL_GRPC = (RAFTCACHE, THREE_SHARDS, ETCD)
+DELAYED = (
+    *(_delayed_grpc(operation, calls) for operation, calls in (("put", 1), ("put", 64), ("get", 64))),
+    *(
+        _delayed_redis(operation, clients)
+        for operation, clients in (("set", 1), ("set", 50), ("hset", 50), ("get", 50))
+    ),
+)
+ROUND_TRIPS = (
+    _round_trips("set", "SET among 16 clients", "SET s{key} {value}", clients=16, seconds=2),
+    _round_trips("get", "GET among 16 clients", "GET s{key}", clients=16, seconds=2),
+    _round_trips("hset", "HSET among 16 clients", "HSET h{key} field {value}", clients=16, seconds=2),
+    _round_trips("hget", "a lone HGET", "HGET h{key} field"),
+    _round_trips("pipeline", "1,000 pipelined SETs", "SET s{key} {value}", pipeline=1_000),
+    _round_trips("multi", "40 pipelined MULTIs", "MULTI; INCR counter; EXEC", pipeline=40),
+)
 
 OVERVIEW = (
     _get("get-1", "1 client", 1, seconds=2),
@@ -100,6 +134,8 @@ OVERVIEW = (
     Workload(
         "grpc-put-16k", "grpc", "put, 64 outstanding, 16 KiB", "put", (RAFTCACHE, ETCD), 64, 16 * KIB, 10_000, seconds=2
     ),
+    *DELAYED,
+    *ROUND_TRIPS,
     Workload("python-get", "python", "one `get` at a time", "get", (RAFTCACHE, REDIS_PY), keys=1_000),
     Workload("kill-leader", "failover", "`kill -9` of a leader until the next write", "put", (ONE_SHARD,)),
     Workload("overwrite", "size", "random overwrites of 1 KiB", "put", clients=64, value_bytes=KIB),

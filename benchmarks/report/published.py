@@ -21,27 +21,32 @@ from benchmarks.overview.scorecard import (
     TARGETS,
     Figure,
     Target,
+    busiest_cpu_us,
     cpu_us,
     disk_per_byte,
+    median_detail,
+    p50_ms,
     p99_ms,
     rate,
     ratios,
     written_per_byte,
 )
 from benchmarks.overview.workloads import (
+    AT_LEADER,
     BY_NAME,
     COLLECTIONS,
+    DELAYED,
     ETCD,
     FEW,
     HOT_COMMANDS,
     MANY,
     ON_ONE_ELEMENT,
-    ONE_SHARD,
     OVERVIEW,
     PINNED,
     RAFTCACHE,
     REDIS_PY,
     REPLICATED,
+    ROUND_TRIPS,
     SHARDED,
     VALKEY,
     WORKLOADS,
@@ -239,16 +244,43 @@ def kills_table(found: Results) -> str:
 
 def grpc_table(found: Results) -> str:
     """Returns the table of the gRPC workloads: calls per second, CPU time per call, the ratio, and p99 latencies."""
+    valid = _valid(found, *(each.name for each in WORKLOADS if each.part == "grpc" and ETCD in each.systems))
+    variants = sorted({each.system for _, result in valid for each in result.measurements} - {RAFTCACHE, ETCD})
     rows = [
         (
             BY_NAME[name].title,
-            *(_rate_and_cpu(result, system) for system in (RAFTCACHE, ONE_SHARD, ETCD)),
+            *(_rate_and_cpu(result, system) for system in (RAFTCACHE, *variants, ETCD)),
             _ratio(result, RAFTCACHE, ETCD),
             *(f"{_median(result, system, p99_ms)} ms" for system in (RAFTCACHE, ETCD)),
         )
-        for name, result in _valid(found, *(each.name for each in WORKLOADS if ETCD in each.systems))
+        for name, result in valid
     ]
-    return _table(("calls per second", RAFTCACHE, "with one shard", ETCD, "over etcd", "p99", "etcd's p99"), rows)
+    return _table(("calls per second", RAFTCACHE, *variants, ETCD, "over etcd", "p99", "etcd's p99"), rows)
+
+
+def delayed_table(found: Results) -> str:
+    """Returns the table of the workloads with the delays of production, with a row for each system."""
+    rows = [
+        (
+            BY_NAME[name].title if system == RAFTCACHE else "",
+            system,
+            _median(result, system, rate),
+            *(f"{_median(result, system, figure)} ms" for figure in (p50_ms, p99_ms)),
+            *(f"{_median(result, system, figure)} us" for figure in (cpu_us, busiest_cpu_us)),
+        )
+        for name, result in _valid(found, *(each.name for each in DELAYED))
+        for system in BY_NAME[name].systems
+    ]
+    return _table(("workload", "system", "per second", "p50", "p99", "CPU time of all", "of the busiest"), rows)
+
+
+def round_trips_table(found: Results) -> str:
+    """Returns the table of the round trips between nodes that a client waits for."""
+    rows = [
+        (BY_NAME[name].title, *(number(median_detail("round_trips", each)(result)) for each in (AT_LEADER, RAFTCACHE)))
+        for name, result in _valid(found, *(each.name for each in ROUND_TRIPS))
+    ]
+    return _table(("round trips", "at the leader", "at a follower"), rows)
 
 
 def python_table(found: Results) -> str:
@@ -343,6 +375,8 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "recovery": recovery_table,
     "redis": redis_table,
     "grpc": grpc_table,
+    "delayed": delayed_table,
+    "round_trips": round_trips_table,
     "python": python_table,
     "hot_key": hot_key_table,
     "elements": elements_table,

@@ -62,7 +62,10 @@ def overwrites(megabytes: int, operations: int, written_per_byte: float) -> Meas
 def whole_run() -> Results:
     """Returns results for all workloads, in which raftcache's first system is half as fast as every other system."""
     found = {
-        each.name: [sample(name, 2000 if at else 1000, write_share=0.1) for at, name in enumerate(each.systems)]
+        each.name: [
+            sample(name, 2000 if at else 1000, write_share=0.1, round_trips=2 - at, syncs=3)
+            for at, name in enumerate(each.systems)
+        ]
         for each in WORKLOADS
     }
     found["overwrite"] = list(map(overwrites, SHARD_MEGABYTES, (9000, 6000, 5000, 4500, 4000), (5, 8, 13, 9, 9)))
@@ -83,6 +86,19 @@ def test_the_figures_of_a_growing_shard_are_those_that_the_targets_name() -> Non
     """Written bytes are judged at the worst size, and CPU time and memory by their growth from 125 MB to 3 GB."""
     assert [(13, MISSED), (pytest.approx(1.5), MET), (2, MET), (100, MET)] == verdicts(whole_run(), "overwrite")
     assert [(3, MET), (9, MISSED)] == verdicts(whole_run(), "restart")
+
+
+def test_round_trips_are_judged_where_the_target_says() -> None:
+    """SET counts at the leader, and HGET at a follower."""
+    assert [[(1, MET)], [(2, MISSED)]] == [verdicts(whole_run(), name) for name in ("trips-set", "trips-hget")]
+
+
+def test_the_table_with_delays_has_both_latencies_and_the_busiest_server() -> None:
+    """The busiest server need not be the first."""
+    result = whole_run()["delayed-grpc-put-1"]
+    result.measurements[0] = replace(result.measurements[0], p50_us=500, cpu_seconds={"n1": 0.1, "n2": 0.3})
+    row = published.delayed_table({"delayed-grpc-put-1": result}).splitlines()[2]
+    assert ["1,000", "0.5 ms", "1 ms", "400 us", "300 us"] == [cell.strip() for cell in row.split("|")[3:-1]]
 
 
 def test_a_ratio_is_the_median_of_the_ratios_within_each_run() -> None:
@@ -183,7 +199,7 @@ def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
     assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
     assert ["GET, 1 client", "sharded", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
-    assert ["SET, 50 clients, over replicated Valkey", "0.35", "0.5", "at least 0.7", "**missed**"] in cells
+    assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "**missed**"] in cells
     assert "(docs/images/cost-by-size.svg)" in readme
     assert "(../images/cost-by-size.svg)" in performance
     assert "commit `abc1234`" in performance
