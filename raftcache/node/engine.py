@@ -34,6 +34,7 @@ from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, S
 from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.raft.messages import (
     AppendEntries,
+    AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -598,9 +599,13 @@ class Engine:
                 self._fatal(f"the log of shard {shard}: {damage}")
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
+                self.ready_queue.schedule_turn()
                 continue
-            self.ready_queue.now[replica.replica_id] = replica
-        self.ready_queue.schedule_turn()
+            # The slower follower's response usually changes nothing.
+            is_response = type(message) is AppendEntriesReply or type(message) is HeartbeatReply
+            if not (is_response and replica.is_leader) or replica.raft.has_ready():
+                self.ready_queue.now[replica.replica_id] = replica
+                self.ready_queue.schedule_turn()
 
     def on_disconnected(self, node: NodeId) -> None:
         """Tells every leader on this node that its followers on `node` may have missed messages."""

@@ -93,10 +93,10 @@ class LogLatency:
         self._worst_ns = 0
         self._worst_at_ns = 0
 
-    def on_started(self, at_ns: int) -> None:
-        """Records that a write or sync of the log began at `at_ns`."""
+    def on_started(self, at_ns: int, *, is_inline: bool = False) -> None:
+        """Records that a write or sync of the log began at `at_ns`. No other work delays one that `is_inline`."""
         self._pending_since_ns = at_ns
-        self._cpu_at_ns = self._cpu_ns()
+        self._cpu_at_ns = _UNMEASURED if is_inline else self._cpu_ns()
 
     def on_finished(self, *, synced: bool) -> None:
         """Records that the write or sync has ended. A write without a sync may not have touched the disk, so it counts
@@ -106,7 +106,8 @@ class LogLatency:
         took_ns = now_ns - self._pending_since_ns
         self._pending_since_ns = -1
         if synced:
-            self._recent_ns.append(max(0, took_ns - (self._cpu_ns() - self._cpu_at_ns)))
+            busy_ns = 0 if self._cpu_at_ns == _UNMEASURED else self._cpu_ns() - self._cpu_at_ns
+            self._recent_ns.append(max(0, took_ns - busy_ns))
         if synced or took_ns > self._mean_ns:
             self._mean_ns += (took_ns - self._mean_ns) // 4
             if took_ns >= self._worst_ns or now_ns - self._worst_at_ns > WORST_WINDOW_NS:

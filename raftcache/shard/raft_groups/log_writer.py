@@ -194,7 +194,7 @@ class LogWriter:
             took_ns = self._clock.monotonic_ns() - started_ns
 
         proposed = sum(len(batch) for replica, ready in group for batch in replica.writes.batches_in(ready.entries))
-        others = len(self._pending) > proposed
+        others = len(self._pending) > proposed and not self._pending.is_lone_forwarded_write()
         self._run_disk_work(
             sync, lambda: self._on_synced(group, took_ns, spans), began_ns=began_ns, synced=True, others=others
         )
@@ -317,9 +317,10 @@ class LogWriter:
         block.
         """
         latency = self.latency
-        latency.on_started(began_ns if began_ns >= 0 else self._clock.monotonic_ns())
         fast = self._sync_mean_ns <= self._settings.storage.sync_inline_below_us * 1000 and not self.checkpoint_running
-        if fast and not others and not latency.hung_recently():
+        is_inline = fast and not others and not latency.hung_recently()
+        latency.on_started(began_ns if began_ns >= 0 else self._clock.monotonic_ns(), is_inline=is_inline)
+        if is_inline:
             work()
             latency.on_finished(synced=synced)
             done()

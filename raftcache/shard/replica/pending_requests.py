@@ -83,6 +83,11 @@ class PendingRequests:
         """Returns the requests that wait at the given replica of this node, in the order of their arrival."""
         return [request for request in self._sinks if request.replica == replica]
 
+    def is_lone_forwarded_write(self) -> bool:
+        """Returns whether the only waiting request is a write that is at another node."""
+        request = next(iter(self._sinks)) if len(self._sinks) == 1 else None
+        return request is not None and request.started and request.replica == NO_REPLICA and request.operation.writes()
+
     # --- How a request ends -------------------------------------------------------------------------------------------
 
     def reply(
