@@ -10,17 +10,18 @@ Rules of this file:
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
-NS_PER_MS = 1_000_000
-NS_PER_SECOND = 1_000_000_000
+NS_PER_MS: Final = 1_000_000
+NS_PER_SECOND: Final = 1_000_000_000
 
-_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 boot_seconds: Callable[[], float] = time.monotonic if _BOOT_CLOCK is None else partial(time.clock_gettime, _BOOT_CLOCK)  # noqa: TID251 - Windows has no other
 """Returns the seconds of a monotonic clock that keeps counting while the machine is suspended: CLOCK_BOOTTIME on Linux,
 and CLOCK_MONOTONIC on macOS. It is a bare function rather than a `Clock` for speed: every read from a client's cache
 calls it.
 """
+_gettime_ns: Final[Callable[..., int]] = getattr(time, "clock_gettime_ns", int)  # Windows lacks it, and runs no node.
 
 
 class Clock(Protocol):
@@ -65,4 +66,4 @@ class NodeClock(SystemClock):
 
     def monotonic_ns(self) -> int:
         """Returns the nanoseconds since the machine booted, including the time for which it was suspended."""
-        return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        return _gettime_ns(_BOOT_CLOCK)

@@ -60,7 +60,6 @@ BANNED_CALLS: Mapping[str, str] = {
 ALLOWED_CALLS: Mapping[str, str] = {
     "raftcache/client/model/codecs.py: pickle.loads": "only bytes that were signed with the program's own secret",
     "raftcache/clock.py: time.monotonic_ns": "the one place that reads a clock",
-    "raftcache/clock.py: time.clock_gettime_ns": "the one place that reads a clock",
     "raftcache/clock.py: time.time_ns": "the one place that reads a clock",
     "raftcache/server/system/dev_ca.py: datetime.now": "the default of a parameter: certificates are valid by the wall clock",
     "raftcache/net/tls.py: datetime.now": "the default of a parameter: certificates are valid by the wall clock",

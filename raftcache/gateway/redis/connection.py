@@ -317,6 +317,7 @@ class RedisConnection(ClientSocket):
         if self._env.node.is_removed():
             self._quitting = True
         parser, client = self._parser, self.client
+        client.checked_database = ""
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for _ in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self._quitting:

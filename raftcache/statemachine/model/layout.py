@@ -34,7 +34,7 @@ from raftcache.statemachine.model.ttl import Lifetime
 RECORD_KEY_BYTES_MAX = 511
 """The longest record key in bytes, which is LMDB's compiled-in `MDB_MAXKEYSIZE`."""
 
-TABLE_DATA = b"D"
+TABLE_DATA: Final = b"D"
 TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
@@ -48,7 +48,7 @@ FIRST_NAMED_NAMESPACE: Final = 16
 """Namespaces that users create are numbered from here. Lower numbers are the default and the internal namespaces."""
 
 DATA_PREFIX_BYTES: Final = 5
-_NAMESPACE = Struct(">I")
+_NAMESPACE: Final = Struct(">I")
 
 RECORD_VERSION: Final = 1
 RECORD_HEAD: Final = Struct(">BBQQQ")
@@ -155,7 +155,7 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
     if version == RECORD_VERSION and not flags:
         return KeyEntry(
             record_key[DATA_PREFIX_BYTES:],
-            record[RECORD_HEAD.size : -HASH_BYTES],
+            record[_HEAD_BYTES:-HASH_BYTES],
             writes,
             create_revision,
             mod_revision,

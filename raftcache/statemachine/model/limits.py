@@ -10,6 +10,7 @@ Rules of this file:
 """
 
 from dataclasses import fields
+from typing import Final
 
 from raftcache.config.settings import (
     KEY_BYTES_CEILING,
@@ -27,7 +28,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
-LOOKUP_KEY_BYTES_MAX = 1 << 20
+LOOKUP_KEY_BYTES_MAX: Final = 1 << 20
 """The longest key that a read or a delete may name. Even a key that cannot exist has to be hashed to find its shard,
 which takes 4 ms at this length.
 """

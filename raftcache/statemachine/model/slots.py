@@ -78,7 +78,7 @@ def serial_of(namespace: int) -> int:
 
 def pinned_slot(namespace: int) -> Slot:
     """Returns the slot that holds all keys of the pinned namespace with this number."""
-    return Slot(namespace * _PINNED_STRIDE & (SLOT_COUNT - 1))
+    return Slot((namespace & (SLOT_COUNT - 1)) * _PINNED_STRIDE & (SLOT_COUNT - 1))
 
 
 def slot_in(namespace: int, key: bytes) -> Slot:

@@ -122,6 +122,8 @@ class RedisClient(ClientState):
 
         self.pinned = False
         """Whether the client's last command on keys used a database that is a pinned namespace."""
+        self.checked_database = ""
+        """The database for which `pinned` was last updated in this turn of the connection, or ""."""
         self._given_up_ns = 0
         """Until this monotonic time, a command fails at once instead of waiting for a database that this node does not
         know.
@@ -282,6 +284,8 @@ class RedisClient(ClientState):
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace
+        if name == self.checked_database:
+            return True
         pinned = self.services.databases.is_pinned(name)
         if pinned is None:
             # A user without a right there creates no database, and is about to be refused.
@@ -292,6 +296,7 @@ class RedisClient(ClientState):
             if not transaction.selected and transaction.sizes.slots():
                 transaction.refused = True
             self.pinned = pinned
+        self.checked_database = name
         return True
 
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
@@ -307,7 +312,7 @@ class RedisClient(ClientState):
 
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Retries a command that had to wait for its database, for CLIENT TRACKING or for earlier commands."""
-        self._exclusive = None
+        self._exclusive, self.checked_database = None, ""
         self._start(arguments, pending)
         self.connection.request_turn()
 

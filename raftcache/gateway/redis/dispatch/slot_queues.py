@@ -13,7 +13,7 @@ clients may see a pipeline's writes to different slots in another order. `redis.
 of a round trip per command.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
@@ -70,7 +70,7 @@ class SlotQueues(RequestOwner):
         self._dispatcher = dispatcher
         self._busy: set[Slot] = set()
         """The slots that have a *current* request: one that is in flight, or waits in `_overflow`."""
-        self._waiting: dict[Slot, deque[SlotRequest]] = {}
+        self._waiting: dict[Slot, deque[SlotRequest]] = defaultdict(deque)
         """For each slot, the requests that wait for an earlier request on that slot to finish, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
         """The requests that are first in line for their slot, but unsent because `IN_FLIGHT_MAX` others are in flight.
@@ -94,14 +94,14 @@ class SlotQueues(RequestOwner):
     def add(self, request: SlotRequest) -> None:
         """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
         if request.slot in self._busy or (request.slot == WHOLE_DATABASE and (self._holding or self._waiting)):
-            self._waiting.setdefault(request.slot, deque()).append(request)
+            self._waiting[request.slot].append(request)
         else:
             self._start(request)
 
     def requeue(self, requests: list[SlotRequest], merged_max: int) -> None:
         for request in reversed(requests):
             request.merged_max = merged_max
-            self._waiting.setdefault(request.slot, deque()).appendleft(request)
+            self._waiting[request.slot].appendleft(request)
 
     def time_out_overflow(self) -> None:
         for request in reversed(self._overflow):
