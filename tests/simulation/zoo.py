@@ -42,19 +42,22 @@ from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.commands import scripts
+from raftcache.gateway.redis.commands.transactions import _RunningExec
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
 from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.node.namespace_sync import NamespaceSync
-from raftcache.node.replica_reader import ReplicaReader
+from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
@@ -1303,6 +1306,44 @@ def pages_of_two_versions(patch: Patches) -> None:
 @_bug("the pages of a deleted collection are never deleted", "each page has a key or is garbage", "hash")
 def pages_orphaned(patch: Patches) -> None:
     patch.set(KeyTable, "release_pages", lambda self, slot, root: None)
+
+
+@_bug("a Redis read at a follower uses the read index of an earlier read", "thesis §6.4", "tests")
+def local_read_reuses_index(patch: Patches) -> None:
+    def maybe_add(self: LocalReads, read: SlotRequest) -> bool:
+        for attempt in self._context._attempts._in_flight:
+            group = attempt.sender
+            if isinstance(group, _ReadGroup) and (attempt.shard, attempt.owner.namespace) == (
+                read.shard,
+                read.namespace,
+            ):
+                group.reads.append(read)
+                return True
+        return original(self, read)
+
+    original = patch.set(LocalReads, "maybe_add", maybe_add)
+
+
+@_bug("a follower serves a Redis read whose index the leader has applied in its place", "thesis §6.4", "hash")
+def local_read_ahead_of_apply(patch: Patches) -> None:
+    def serve(self: LocalReads, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
+        original(self, read, replace(read_index, index=0, shard_time_ms=read_index.shard_time_ms or 1), restarts)
+
+    original = patch.set(LocalReads, "_serve", serve)
+
+
+@_bug("a batch reads the keys of a commit in flight, and does not compare them", "a lost update", "hash")
+def overlapping_batches_unchecked(patch: Patches) -> None:
+    def seen(self: BatchView) -> list[tuple[bytes, bytes]]:
+        return [each for each in original(self) if not any(each[0] in keys for keys in self.busy_keys)]
+
+    original = patch.set(BatchView, "seen", seen)
+    patch.set(BatchView, "check_not_busy", lambda self, key: None)
+
+
+@_bug("a pipelined EXEC is queued in steps, and later commands overtake it", "the order of a pipeline", "hash")
+def pipelined_exec_overtaken(patch: Patches) -> None:
+    original = patch.set(_RunningExec, "proceed", lambda self, at_once=False: original(self))
 
 
 # --- Healing and balance ----------------------------------------------------------------------------------------------

@@ -54,6 +54,8 @@ class Hashes(Scenario):
         if key[0] == "w":
             return self._replace(key)
         group = random.choice([*REGISTERS, *COUNTERS])
+        if random.random() < 0.1:
+            return Exchange("hget", key, group, "pipeline", _read_behind_pipeline(key, group, self.fresh()))
         if random.random() < 0.25:
             return Exchange("hget", key, group, "HMGET", _read_group(key, group))
         if group in COUNTERS:
@@ -131,6 +133,16 @@ def _read_group(key: str, group: str) -> Steps:
     names = _fields(key, group)
     [values] = yield [("HMGET", _tagged(key), *names)]
     return {group: [_decode(group, name, value) for name, value in zip(names, values, strict=True)]}
+
+
+def _read_behind_pipeline(key: str, group: str, number: int) -> Steps:
+    """Checks on a list of its own that a pipeline takes effect in order and once, and then reads `group`."""
+    name = f"{_tagged(key)}:{number}"
+    first: list[Command] = [("MULTI",), ("RPUSH", name, 1), ("EXEC",), ("PUBLISH", name, 1), ("RPUSH", name, 2)]
+    replies = yield [*first, ("MULTI",), ("RPUSH", name, 3), ("EXEC",), ("LPOP", name, 9)]
+    if replies[-1] != [b"1", b"2", b"3"]:
+        raise UnexpectedReply(f"a pipeline has pushed {replies[-1]}")
+    return (yield from _read_group(key, group))
 
 
 def _read_all(key: str) -> Steps:

@@ -15,6 +15,7 @@ from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire, Words, opened, script
 from tests.framework.nodes.cluster import InProcessNode
+from tests.simulation.zoo import broken
 
 FIELDS = " ".join(f"f{number}" for number in range(600))
 READS: list[list[Words]] = [
@@ -96,6 +97,13 @@ def test_a_read_joins_no_read_index_that_was_requested_before_it() -> None:
     follower.run_alone()
     nodes.mail.extendleft(delayed)
     assert [b"old", b"new"] == first.replies(1) + second.replies(1)
+
+
+@pytest.mark.interpreted
+def test_a_build_that_reuses_a_read_index_is_caught() -> None:
+    """The simulator seldom delays a response for long enough."""
+    with broken("local_read_reuses_index"), pytest.raises(AssertionError, match="new"):
+        test_a_read_joins_no_read_index_that_was_requested_before_it()
 
 
 def test_a_follower_that_has_not_applied_the_read_index_does_not_serve() -> None:
