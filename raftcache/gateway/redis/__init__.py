@@ -13,7 +13,7 @@ Imports point down this list:
 - `backpressure`: lets connections with much input take turns while memory is short.
 - `commands`: the Redis commands, one module per group.
 - `blocking`: makes commands such as BLPOP wait for their keys.
-- `dispatch`: takes a client's commands to the leaders of their slots, in order and at most once.
+- `dispatch`: serves a client's reads here and takes its writes to their leaders, in order and at most once.
 - `tracking`: tells clients when the keys change that they have cached.
 - `state`: the state of one client, and what the clients of a node share, such as pub/sub.
 - `lua`: runs scripts in a child process.

@@ -1,4 +1,4 @@
-"""The ways in which a slot request travels to its shard. Each is a `Sender`, which builds the request and reads the
+"""The ways in which a slot request travels to its leader. Each is a `Sender`, which builds the request and reads the
 reply.
 
     FastPathSender      one command with a fast path         one operation, such as a `Put`
