@@ -6,7 +6,7 @@ Puts are merged on their way wherever that saves work: by the gateway (a `PutMan
 
 from collections.abc import Iterator, Sequence
 
-from raftcache.errors import PutResultsDiffer, Unavailable, WrongShard
+from raftcache.errors import PutResultsDiffer, QuotaExceeded, Unavailable, WrongShard
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, Result, WriteResult
@@ -73,10 +73,14 @@ class _ResultReader:
                 return self.next_whole()
         singles = [self.next_single() for _ in range(count)]
         last = singles[-1]
-        if isinstance(last, WriteResult):
-            revisions = range(last.revision - count + 1, last.revision + 1)
-            if singles == [WriteResult(Revision(revision)) for revision in revisions]:
-                return PutManyResult(last.revision, count)
+        over_quota = {
+            at: each for at, each in enumerate(singles) if type(each) is Failure and each.reason == QuotaExceeded.reason
+        }
+        others = [each for at, each in enumerate(singles) if at not in over_quota]
+        if others and isinstance(newest := others[-1], WriteResult):
+            revisions = range(newest.revision - len(others) + 1, newest.revision + 1)
+            if others == [WriteResult(Revision(revision)) for revision in revisions]:
+                return PutManyResult(newest.revision, count, tuple(over_quota), next(iter(over_quota.values()), None))
         if isinstance(last, Failure) and 1 == len({type(single) is Failure and single.reason for single in singles}):
             # All failed for one reason, such as an expired session, so nothing was applied.
             return last

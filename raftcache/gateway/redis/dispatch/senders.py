@@ -128,14 +128,18 @@ class _PutManySender(Sender):
 
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
         result = reply.result
-        if isinstance(result, PutManyResult) and not result.refused:
-            self._on_applied(context, request)
+        if isinstance(result, PutManyResult):
+            replies, failure = [OK] * result.count, result.failure
+            for at in result.refused:
+                assert failure is not None, "puts with a session are refused in part only for a quota"
+                replies[at] = encode(QuotaExceeded(failure.message), 2)
+            self._on_applied(context, request, replies)
         else:
             error = failure_of(reply)
             self._on_failed(context, request, None if isinstance(error, PutResultsDiffer) else error)
 
-    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
-        """Replies OK to every put."""
+    def _on_applied(self, context: SenderContext, request: SlotRequest, replies: list[bytes]) -> None:
+        """Passes each put its reply."""
         raise NotImplementedError
 
     def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
@@ -167,10 +171,9 @@ class GroupedPuts(_PutManySender):
         self._size += request.size
         return True
 
-    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
-        replies = [OK]
-        for each in self.requests:
-            context.succeed(each, replies)
+    def _on_applied(self, context: SenderContext, request: SlotRequest, replies: list[bytes]) -> None:
+        for at, each in enumerate(self.requests):
+            context.succeed(each, [replies[at]])
 
     def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
         for each in self.requests:
@@ -200,8 +203,8 @@ class MergedPuts(_PutManySender):
     def sequence_count(self) -> int:
         return len(self._parts)
 
-    def _on_applied(self, context: SenderContext, request: SlotRequest) -> None:
-        context.succeed(request, [OK] * len(self._parts))
+    def _on_applied(self, context: SenderContext, request: SlotRequest, replies: list[bytes]) -> None:
+        context.succeed(request, replies)
 
     def _on_failed(self, context: SenderContext, request: SlotRequest, error: RaftCacheError | None) -> None:
         if error is not None:
