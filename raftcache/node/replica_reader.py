@@ -15,6 +15,7 @@ from raftcache.errors import Corruption, InvalidRequest, NotCached, Unavailable,
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.collections.pager import ReadOnlyPages
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
@@ -47,6 +48,8 @@ class ReadIndex:
     """The leader's shard time, or 0 if it has sent none."""
     namespaces_epoch: int
     is_stale: bool
+    machine: StateMachine | None = None
+    """The state machine that was read first. Later reads must not see a rebuilt one, which may be older."""
 
 
 class ReplicaReader:
@@ -72,7 +75,9 @@ class ReplicaReader:
             knows_time = replica.is_clock_synced or self._is_stale
             if not knows_time:
                 self._shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
-            if machine.applied_index < read_index.index or (machine.expiring and not knows_time):
+            read_index.machine = read_index.machine or machine
+            is_fresh = machine is read_index.machine and machine.applied_index >= read_index.index
+            if not is_fresh or (machine.expiring and not knows_time):
                 raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
         self._engine = engine
         self.wait_for_pages: Callable[[], None] | None = None

@@ -281,10 +281,10 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
         check_call_size(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
     except InvalidRequest as error:
         return on_rejected(client, b"WATCH", error)
+    transaction.namespace, transaction.watched_slot = client.namespace, slot
 
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
         if multi_slot.failure is None:
-            transaction.namespace, transaction.watched_slot = client.namespace, slot
             transaction.held_bytes += 3 * command_memory(keys)  # This includes the version tags and their dictionary.
             for key, version in zip(keys, multi_slot.replies, strict=True):
                 transaction.watched.setdefault(key, version)

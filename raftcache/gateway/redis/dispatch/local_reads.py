@@ -7,7 +7,8 @@
 Rules of this file:
 - A read joins only a read index that is requested after it has arrived.
 - The leader may respond in this replica's place, so `ReplicaReader` checks that the read index is applied here.
-- Each part of a merged request sees one state. If only the first parts can be served, the others return to their queue.
+- Each part of a merged request sees one state. If only the first parts can be served, the others return to their queue,
+  and keep the read index.
 - Without a replica that keeps up, a read goes to the leader as a write does, by its request's `Sender`.
 """
 
@@ -80,6 +81,11 @@ class LocalReads:
 
     def maybe_add(self, read: SlotRequest) -> bool:
         """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""
+        parts = read.parts()
+        read_index, parts[-1].read_index = parts[-1].read_index, None
+        if read_index is not None and read_index.namespaces_epoch == read.namespaces_epoch:
+            self._make_ready(read, read_index, 0)
+            return True
         consistency, deadline_ns = self._context.consistency_of(read), self._context.deadline_of(read)
         name = read.shard, read.namespace, consistency is Consistency.STALE
         group = self._groups.get(name)
@@ -92,9 +98,8 @@ class LocalReads:
             check.next_keys = group.keys
         group.reads.append(read)
         group.request.deadline_ns = min(group.request.deadline_ns, deadline_ns)
-        for part in read.parts():
-            if not part.is_counted and (keys := self._keys_of(part)):
-                part.is_counted = True
+        for part in parts:
+            if keys := self._keys_of(part):
                 group.keys.append(keys[0])
         return True
 
@@ -145,7 +150,8 @@ class LocalReads:
                 self._pass_on(read, read_index, restarts, error)
                 return
         if served < len(parts):
-            read.owner.requeue(parts[served:], len(parts))
+            read.owner.requeue(parts[served:], len(parts) - served)
+            parts[-1].read_index = read_index
         read.owner.on_finished(read.slot)
 
     def _run(self, reader: ReplicaReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
@@ -210,7 +216,7 @@ class LocalReads:
         """Continues a read that `error` has stopped: after the disk has responded, in the executor, or at the leader."""
         deadline_ns = self._context.deadline_of(read)
         if isinstance(error, NotCached) and read.parts()[0].fast_path is not None and restarts < RESTARTS_MAX:
-            self._env.node.env.prefetcher.wait(partial(self._on_loaded, read, read_index, restarts + 1), deadline_ns)
+            self._env.node.env.prefetcher.wait(partial(self._make_ready, read, read_index, restarts + 1), deadline_ns)
         elif isinstance(error, (NotLeader, Unavailable)):
             self._on_response(read, error)
         else:
@@ -221,7 +227,7 @@ class LocalReads:
             except BatchTooLarge as refusal:
                 self._on_response(read, refusal)
 
-    def _on_loaded(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
+    def _make_ready(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
         self._ready.append((read, read_index, restarts))
         self._env.schedule()
 

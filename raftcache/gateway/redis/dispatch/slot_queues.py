@@ -100,7 +100,7 @@ class SlotQueues(RequestOwner):
 
     def requeue(self, requests: list[SlotRequest], merged_max: int) -> None:
         for request in reversed(requests):
-            request.merged_max = merged_max
+            request.merged_max, request.read_index = merged_max, None
             self._waiting[request.slot].appendleft(request)
 
     def time_out_overflow(self) -> None:
@@ -121,7 +121,9 @@ class SlotQueues(RequestOwner):
         waiting = self._waiting.get(slot)
         if waiting is None:
             return
-        if slot == WHOLE_DATABASE and (self._holding or (self._is_backed_up and len(waiting) > IN_FLIGHT_MAX)):
+        is_held = self._holding or (self._is_backed_up and len(waiting) > IN_FLIGHT_MAX)
+        # A write that has a sequence number would hold up all clients of its session.
+        if is_held and slot == WHOLE_DATABASE and waiting[0].session is None:
             return
         parts = [waiting.popleft()]
         if waiting:
@@ -139,7 +141,7 @@ class SlotQueues(RequestOwner):
         """Marks the request's slot as busy, and sends the request or adds it to `_overflow`."""
         self._busy.add(request.slot)
         if len(self._busy) - len(self._overflow) > IN_FLIGHT_MAX:
-            if not request.is_light:
+            if self._overflow or not request.is_light:
                 self._overflow.append(request)
                 return
             request.is_bulk = True

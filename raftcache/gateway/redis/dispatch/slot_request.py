@@ -18,6 +18,7 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.ids import ShardId, Slot
+from raftcache.node.replica_reader import ReadIndex
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 
@@ -121,8 +122,8 @@ class SlotRequest:
         """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
-        self.is_counted = False
-        """Whether `LocalReads` has counted the request for the statistics of load and hot keys."""
+        self.read_index: ReadIndex | None = None
+        """Set in the last part of a merged read that was served in part, until the rest is sent again."""
         self.timed_out = False
         """Whether the request must fail unsent, because another request of its client has timed out."""
 
@@ -259,10 +260,11 @@ class SenderContext:
 
     def consistency_of(self, slot_request: SlotRequest) -> Consistency:
         """Returns how fresh the state must be that a request sees."""
-        # A stale read could give a tracking client a value whose change has been reported already.
-        if slot_request.writes or (self.tracking and slot_request.client in self.tracking):
-            return Consistency.LINEARIZABLE
-        return slot_request.client.consistency
+        client = slot_request.client
+        # A stale read could miss a change that tracking has reported already, or that precedes a WATCH.
+        if client.consistency is Consistency.STALE and not (client in self.tracking or client.transaction.namespace):
+            return Consistency.LINEARIZABLE if slot_request.writes else Consistency.STALE
+        return Consistency.LINEARIZABLE
 
     def send(self, slot_request: SlotRequest) -> None:
         """Queues a request. Its `succeed` or `fail` is called in a later event-loop iteration, by the deadline."""

@@ -33,6 +33,7 @@ class MultiState:
         self.watched: dict[bytes, bytes] = {}
         """The version tag that each watched key had at WATCH. All keys are in `namespace` and `watched_slot`."""
         self.namespace = ""
+        """It is set as soon as a WATCH begins."""
         self.watched_slot = Slot(0)
         self.selected = ""
         """The namespace of the database that the last queued SELECT will switch to, or "" if none is queued."""

@@ -170,7 +170,7 @@ def test_clients_that_share_a_view_keep_their_protocols() -> None:
 
 @pytest.mark.slow
 def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
-    """A pipeline of large values is served in parts, in order, and each read counts once."""
+    """A pipeline of large values is served in parts, in order, and behind one read index."""
     servers, follower, wire = at_follower(kind="pinned")
     value, stats = bytes(1 << 20), servers.by_node[follower].env.stats
     wire.call([b"SET", b"large", value])
@@ -183,7 +183,7 @@ def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
         servers.nodes.deliver_mail()
         most = max(most, stats.hits - before)
     assert (TURN_BYTES_MAX // len(value), [value] * 40 + [b"v"]) == (most, wire.replies(41))
-    assert follower.replica().requests_received - received <= 41 + 40 // most
+    assert 41 == follower.replica().requests_received - received
 
 
 def test_after_readonly_a_replica_serves_collections_without_its_leader() -> None:
@@ -196,3 +196,13 @@ def test_after_readonly_a_replica_serves_collections_without_its_leader() -> Non
     assert [b"old", b"v", None] == wire.pipeline("HGET h f", "GET k", "GET none")
     follower.replica().staleness.caught_up_ns = None
     assert (b"v", "TRYAGAIN") == (wire.call("GET k"), wire.call("GET none")[:8])
+
+
+def test_after_readonly_a_transaction_under_watch_reads_the_current_state() -> None:
+    """The follower has not heard that the last write is committed."""
+    servers, follower, _ = at_follower()
+    (wire,), writer = opened(servers, follower), servers.connect(servers.nodes.lead())
+    wire.call("READONLY")
+    writer.call("HSET h f new")
+    replies = wire.pipeline("HGET h f", "WATCH h", "HGET h f", "MULTI", "HLEN h", "EXEC")
+    assert (b"old", b"new", [1]) == (replies[0], replies[2], replies[-1])
