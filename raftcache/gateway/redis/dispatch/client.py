@@ -142,8 +142,8 @@ class RedisClient(ClientState):
         """The pending reply of the command that runs exclusively, or waits to do so."""
         self._waiting_count = 0
         """The number of commands that have a `PendingReply.resume`."""
-        self._publisher: PendingReply | None = None
-        """The last PUBLISH, or EXEC with one, that was not exclusive."""
+        self._publishers: set[PendingReply] = set()
+        """The unfinished PUBLISHes, and EXECs with one, that are not exclusive."""
         self.last_served: PendingReply = PendingReply(0, 0, [], 0)
         """The command whose `serve` was started last."""
         self._start_blocking = start_blocking
@@ -232,7 +232,8 @@ class RedisClient(ClientState):
         if self.access.checking or self.withheld or self._exclusive is not None:
             return False
         # Deep pipelines must not bring the node to the point at which it throttles everybody.
-        may_deepen = self.held_bytes < LIGHT_BYTES_MAX and limiter.in_flight < self._throttle_calls // 2
+        may_deepen = max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
+        may_deepen = may_deepen and limiter.in_flight < self._throttle_calls // 2
         return len(self._pending) - (self._light_count if may_deepen else 0) < IN_FLIGHT_MAX
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
@@ -273,7 +274,7 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand[Any]) -> bool:
-        if command.needs is RequiredRight.EVAL and self._publisher is not None and self._publisher.reply is None:
+        if command.needs is RequiredRight.EVAL and self._publishers:
             return True
         # Checking a script for another database would change the rights with which earlier scripts are sent.
         return bool(self.transaction.selected)
@@ -346,21 +347,21 @@ class RedisClient(ClientState):
     def _begin(self, call: CommandCall, pending: PendingReply) -> Steps | None:
         """Starts a validated command, or queues it inside MULTI. The caller must run the returned steps, if any."""
         command = call.command
-        if (
-            command.is_fast
-            and (call.pinned or command.has_small_reply(call.arguments))
-            and command.needs is not RequiredRight.PUBLISH
-        ):
+        # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
+        if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
             pending.is_light = True
             self._light_count += 1
+            self._light_bytes += pending.request_bytes
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
         if command.needs is RequiredRight.PUBLISH:
-            self._publisher, pending.is_publish = pending, True
+            pending.is_publish = True
+            self._publishers.add(pending)
             self.after_earlier(pending, partial(self._run_here, call, None, pending))
         elif command.pipelined and self.transaction.can_pipeline():
-            self._publisher = pending if self.transaction.publishes else self._publisher
+            if self.transaction.publishes:
+                self._publishers.add(pending)
             self._run_here(call, None, pending)
         elif command.serve is not None or wait is not None:
             self._exclusive, pending.blocks = pending, wait is not None
@@ -426,13 +427,15 @@ class RedisClient(ClientState):
             self.connection.request_turn()
 
     def resume_waiting(self) -> None:
-        """Continues the commands whose turn has come. One PUBLISH follows another without waiting for its reply."""
+        """Continues the commands whose turn has come. A PUBLISH need not wait for the reply to another."""
         if not self._waiting_count:
             return
-        is_publishing = False
+        is_publishing, nodes = False, self.services.pubsub.nodes
         for pending in self._pending.copy():
             resume = pending.resume
-            if resume is not None and (pending.is_publish or not is_publishing):
+            if resume is not None:
+                if is_publishing and not (pending.is_publish and nodes.has_capacity_for(pending.request_bytes)):
+                    return
                 pending.resume = None
                 self._waiting_count -= 1
                 resume()
@@ -515,6 +518,8 @@ class RedisClient(ClientState):
         self._running_count -= 1
         self.env.limiter.in_flight -= 1
         self.charge(len(reply) - pending.request_bytes)
+        if self._publishers:
+            self._publishers.discard(pending)
         if pending is self._exclusive:
             self._exclusive = None
             keys, self._blocking_read_keys = self._blocking_read_keys, None

@@ -118,7 +118,8 @@ class ClientState:
         """The part of `held_bytes` that the replies of finished commands take."""
         self._pending: list[PendingReply] = []
         """The replies that are not written yet, in the order of their commands."""
-        self._light_count = 0
+        self._light_count = self._light_bytes = 0
+        """The number and the `request_bytes` of the light commands in `_pending`, which keeps their arguments."""
 
     def is_resp2_subscriber(self) -> bool:
         """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
@@ -210,6 +211,7 @@ class ClientState:
                 self.reply_bytes -= len(pending.reply)
             if pending.is_light:
                 self._light_count -= 1
+                self._light_bytes -= pending.request_bytes
             any_silent = any_silent or pending.silent
         if not replies:
             return b""

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import CATALOG_SHARD, NodeId
@@ -40,6 +40,9 @@ PUBLISHER_NS: Final[int] = NS_PER_SECOND
 """`LIST_NS` plus 11 % for clock drift. A silent publisher delays a renewal this long, which `LEASE_NS` must allow."""
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 """How long a command waits for other nodes: longer than `GRANT_NS`, and less than clients' timeouts of 5 s."""
+PIPELINED_MAX: Final = 128
+PIPELINED_BYTES_MAX: Final = 32 << 10
+"""Pipelined messages take only a small part of the requests and bytes that a link between nodes has in flight."""
 
 _NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
 
@@ -184,9 +187,13 @@ class SubscriberNodes:
 
     def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
         """Like `query`, but sends `message` before it returns and never again, so each node gets messages in order. A
-        timeout gives `OutcomeUnknown`. A node at which the message has definitely not arrived is left out.
+        timeout or an overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
         """
         self._start(_NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False))
+
+    def has_capacity_for(self, size: int) -> bool:
+        """Returns whether a client that has a message in flight may send another of `size` bytes."""
+        return len(self._requests) < PIPELINED_MAX and size <= PIPELINED_BYTES_MAX
 
     def _start(self, request: _NodesRequest) -> None:
         nodes = self._env.node.require_engine().metadata.nodes
@@ -212,6 +219,9 @@ class SubscriberNodes:
             request.responses[node] = outcome
         elif request.is_query or not outcome.definite:
             return
+        elif isinstance(outcome, Overloaded) and node in request.missing and request in self._requests:
+            del self._requests[request]
+            request.done(OutcomeUnknown(f"the subscribers on node {node} have missed the message: {outcome.message}"))
         request.missing.discard(node)
         self._maybe_finish(request)
 

@@ -3,9 +3,11 @@
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.errors import Overloaded
 from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
+from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_MAX
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
 
 SETS = [f"SET k{number} v" for number in range(1000)]
@@ -120,3 +122,87 @@ def test_a_refused_transaction_leaves_its_neighbours_alone(turn_us: int) -> None
     refused = ["MULTI", "APPEND k x", [b"RENAME", b"k", bytes(70_000)], "EXEC"]
     replies = wire.pipeline("MULTI", "APPEND k a", "APPEND k b", "EXEC", *refused, "APPEND k c", "GET k")
     assert ([1, 2], "ERR", b"abc") == (replies[3], replies[7][:3], replies[-1])
+
+
+def with_held_messages() -> tuple[RedisServers, Wire]:
+    """Returns a cluster in which messages do not reach the leader's node, and a subscriber there."""
+    servers = RedisServers(kind="pinned")
+    leader = servers.nodes.lead()
+    subscriber = servers.connect(leader)
+    subscriber.call("SUBSCRIBE c")
+    servers.connect().call("SET k v")
+    servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number and call.target == leader.node
+    return servers, subscriber
+
+
+def test_pipelined_messages_do_not_fill_a_link_between_nodes() -> None:
+    """Beyond a limit for the node, each client has one in flight. A message that a full link refuses is an error."""
+    servers, subscriber = with_held_messages()
+    nodes, wires = servers.nodes, [servers.connect() for _ in range(3)]
+    for wire in wires:
+        wire.send(*["PUBLISH c m"] * 100)
+    nodes.run()
+    assert PIPELINED_MAX + 1 == len(nodes.held)
+    nodes.hold_calls = lambda call: False
+    nodes.held[0].answer(Overloaded("the link is full"))
+    for call in nodes.held[1:]:
+        nodes.let_go(call)
+    refused, *counts = [reply for wire in wires for reply in wire.replies(100)]
+    assert ("UNCERTAIN", [1] * 299, 299) == (refused[:9], counts, len(subscriber.replies(299)))
+
+
+def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:
+    """Their arguments are kept for the slow log until their replies are written."""
+    servers, _ = with_held_messages()
+    wire = servers.connect()
+    wire.send("PUBLISH c m", *[[b"SISMEMBER", b"s", bytes(3000)]] * 400)
+    servers.nodes.run()
+    assert IN_FLIGHT_MAX < len(wire.connection.client._pending) <= LIGHT_BYTES_MAX // 3000
+
+
+def test_a_scripts_message_follows_those_of_all_earlier_transactions() -> None:
+    """The last of them is aborted, and so ends first."""
+    servers = RedisServers(kind="pinned")
+    wire, subscriber = servers.connect(), servers.connect()
+    subscriber.call("SUBSCRIBE c")
+    aborted = ["MULTI", "PUBLISH c x", "UNKNOWN", "EXEC"]
+    wire.pipeline("MULTI", "SET k v", "PUBLISH c 1", "EXEC", *aborted, script("redis.call('publish', 'c', 2)"))
+    assert [b"1", b"2"] == [message[2] for message in subscriber.replies(2)]
+
+
+@pytest.mark.slow
+def test_sets_that_cross_a_quota_get_their_replies_from_one_commit() -> None:
+    """Fetching each result by itself would hold up the other clients of their session."""
+    servers = RedisServers(kind="pinned")
+    wire, raft = servers.connect(), servers.nodes.lead().replica().raft
+    wire.pipeline("CONFIG SET maxmemory 100000b", *SETS[:200])
+    servers.nodes.tick(10)
+    before, replies = raft.last_index, wire.pipeline(*[each + "v" * 100 for each in SETS])
+    assert (1, {b"OK", "OOM"}) == (raft.last_index - before, {reply[:3] for reply in replies})
+    assert [reply == b"OK" for reply in replies] == wire.pipeline(*[f"EXISTS k{number}" for number in range(1000)])
+
+
+@pytest.mark.slow
+def test_a_read_is_not_starved_by_a_stream_of_sets_on_other_slots() -> None:
+    """They keep more requests in flight than a read may join."""
+    servers = RedisServers(kind="sharded")
+    wire = servers.connect()
+    wire.pipeline(*SETS[:300])
+    wire.send(*SETS[:300], "GET k")
+    for step in range(20):
+        wire.send(*[f"SET {step}.{number} v" for number in range(60)])
+        for node in servers.nodes:
+            node.run_alone()
+        servers.nodes.deliver_mail()
+    assert [None] == wire._replies[300:301]
+
+
+def test_a_tracking_client_has_no_deep_pipeline() -> None:
+    """Its reads would be held back while it reads no replies, and with them the invalidations that it has redirected."""
+    servers = RedisServers(kind="pinned")
+    leader = servers.nodes.lead()
+    wire = servers.connect(leader)
+    wire.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET k")
+    wire.send(*["GET k"] * 200)
+    leader.run_alone()
+    assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.in_flight
