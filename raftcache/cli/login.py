@@ -82,9 +82,7 @@ def login(ctx: click.Context, /, expires: str, namespace: str | None, output: st
 
 
 def _new_name(profiles: Profiles, target: Target) -> str:
-    """Returns a name for a new profile: the first unused one of `default`, `ADDRESS`, `ADDRESS-2` and so on. `ADDRESS`
-    is the first endpoint of `target`.
-    """
+    """Returns an unused name for a new profile of `target`."""
     address = re.sub(r"[^\w.:-]", "", target.endpoints[0]).lstrip(":")
     candidates = (DEFAULT_PROFILE, address, *(f"{address}-{number + 2}" for number in range(len(profiles.by_name))))
     return next(name for name in candidates if name not in profiles.by_name)

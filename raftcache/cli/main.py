@@ -226,9 +226,7 @@ def _import_command(import_path: str) -> click.Command:
 
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
-    """Returns the error for an unknown command. `path` names the command's group. `rest` is the unknown name and the
-    words after it.
-    """
+    """Returns the error for the unknown command `rest[0]` in the group `path`."""
     message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"
     return click.UsageError(message.rstrip(), find_command(ctx, path))
 

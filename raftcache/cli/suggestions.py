@@ -166,9 +166,7 @@ def with_option_synonym(error: click.NoSuchOption) -> click.UsageError:
 
 
 def _by_meaning(ctx: click.Context, path: list[str], word: str) -> list[str]:
-    """Looks up `word` as a synonym in the command group `path`. Returns the words of the intended command, or an empty
-    list.
-    """
+    """Returns the words of the command for which `word` is a synonym in the group `path`, or an empty list."""
     if line := _MEANT.get(" ".join([*path, word])):
         return line.split()
     verbs = next((each for each in VERBS if word in each), ())

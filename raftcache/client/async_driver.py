@@ -97,9 +97,7 @@ class AsyncDriver:
         await self.transport.close()
 
     async def _run_step(self, step: Step) -> Any:
-        """Performs one I/O step. Returns a response or `CallFailure` for a call, a list of those for parallel calls,
-        the flow's result for `Shielded`, and None for a wait.
-        """
+        """Performs one I/O step, and returns the outcome to send to its flow."""
         match step:
             case ClientCall():
                 return await self._call(step)
@@ -125,11 +123,7 @@ class AsyncDriver:
         return None
 
     async def _call(self, call: ClientCall) -> Any:
-        """Sends one request, and returns its response or a `CallFailure`.
-
-        While the response is slow, `call.recheck` asks concurrently whether the shard's leader has changed. If so, the
-        request fails as timed out, so that it can be retried.
-        """
+        """Sends one request, and returns its response or a `CallFailure`. A leader change times it out for a retry."""
         if call.recheck is None:
             return await self.transport.call(call)
         checkers: list[asyncio.Task[None]] = []
@@ -146,9 +140,7 @@ class AsyncDriver:
                 checker.cancel()
 
     def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
-        """Starts a task that polls for a leader change during a slow `call`, and adds it to `checkers`. On a change,
-        the task interrupts the call by making `scope` time out.
-        """
+        """Adds a task to `checkers` that makes `scope` time out if the leader changes during the slow `call`."""
 
         async def check() -> None:
             assert call.recheck is not None

@@ -232,7 +232,6 @@ class _OpenBlocks(Generic[T]):
         self._blocks: list[_WithBlock[T]] = []
 
     def add(self, manager: T, frame: FrameType, owner: object) -> None:
-        """Records that the thread or task `owner` has entered a block from `frame`."""
         self._blocks.append(_WithBlock(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:

@@ -340,7 +340,6 @@ class _PipelineTrace:
                 span.record_outcome(one.error)
 
     def end(self) -> None:
-        """Ends the pipeline's span, if it has one."""
         if self._span is not None:
             self._span.end(self.endpoint, operations=self._operations)
         self._span, self._operations, self.endpoint = None, 0, ""
@@ -373,9 +372,7 @@ class _StreamPump(Generic[F]):
         self._on_settled(self.state.on_end(self._failure))
 
     async def write(self, stream: PipelineStream) -> None:
-        """Sends the pipeline's requests. It ends the stream when all have their responses, and cancels it if a response
-        is overdue.
-        """
+        """Sends the pipeline's requests until all have their responses, or one is overdue."""
         state = self.state
         with suppress(TimeoutError):
             while not state.finished():

@@ -129,9 +129,7 @@ class SyncDriver:
         self.transport.close()
 
     def _run_step(self, step: Step) -> Any:
-        """Performs one I/O step, and returns its outcome. That is a response or `CallFailure` for each gRPC call, the
-        nested flow's result for `Shielded`, and None for a wait.
-        """
+        """Performs one I/O step, and returns the outcome to send to its flow."""
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]

@@ -31,7 +31,6 @@ def _channel_prefix(text: str) -> bytes:
 
 
 def _repeated(*names: str, **settings: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Returns a click option that may be given several times."""
     return click.option(*names, multiple=True, **settings)
 
 

@@ -156,5 +156,4 @@ def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]
 
 
 def _role_document(found: Role) -> Document:
-    """Returns a role and its rights as a JSON document."""
     return as_document(found, omit=("rights",)) | rights_document(found.rights)

@@ -225,11 +225,9 @@ def show_(name: str, target: Target, output: str) -> None:
 
 
 def _users_text(users: list[User]) -> str:
-    """Returns a table with one line for each user."""
     rows = [(each.name, ",".join(each.roles) or "-", each.passwords, each.certificate_name or "-") for each in users]
     return table(("USER", "ROLES", "PASSWORDS", "CERTIFICATE"), rows)
 
 
 def _user_document(found: User) -> Document:
-    """Returns a user as a JSON document."""
     return as_document(found, nullable=("certificate_name",))

@@ -45,14 +45,11 @@ def backup() -> None:
 
 
 def _location_and_name_arguments(function: Decorated) -> Decorated:
-    """Adds the arguments LOCATION and NAME, which select a backup, to a command."""
     return click.argument("location")(click.argument("name", required=False)(function))
 
 
 def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
-    """Returns the option `--rate`, in uncompressed bytes per second. If `default` is None, the default rate depends on
-    the number of nodes.
-    """
+    """Returns the option `--rate`, in uncompressed bytes per second."""
     about = "Uncompressed bytes per second, such as 20MiB; 0: no limit."
     about += "" if default else "  [default: 6MiB for each node]"
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
@@ -411,5 +408,4 @@ def _state_name(complete: bool) -> str:
 
 
 def _format_size(count: int) -> str:
-    """Formats a number of bytes in kB or MB."""
     return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count / 1e3:.1f} kB"

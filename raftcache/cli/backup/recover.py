@@ -94,7 +94,6 @@ def recover(
 
 
 def _access_control_state(auth: "AuthTable | None") -> str:
-    """Returns whether access control is "on", "off" or "unknown"."""
     return "unknown" if auth is None else "on" if auth.enabled else "off"
 
 
@@ -115,9 +114,7 @@ def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTa
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
-    """Returns the recovery report: each data directory's last log entry of each shard, what is rescued, and what may be
-    missing.
-    """
+    """Returns the report of what a recovery rescues, and what may be missing."""
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings

@@ -246,9 +246,7 @@ class _SaveAttempt:
 
     @contextmanager
     def _skipping_split_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> Iterator[None]:
-        """Skips the shard if the `with` block raises `ShardWasSplit`. It records the split for the next attempt, and
-        releases the backup copy.
-        """
+        """Leaves the shard to the next attempt if the `with` block finds that it was split."""
         try:
             yield
         except ShardWasSplit:
@@ -256,9 +254,7 @@ class _SaveAttempt:
             _release_backup_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
-        """Streams a shard's backup copy into the archive. It resumes a partly saved shard if the node still has the
-        same backup copy.
-        """
+        """Streams a shard's backup copy into the archive, resuming if a part of the same copy is saved already."""
         while not (made := _request_backup_copy(admin, of)).copy:
             self._progress.pause(BACKUP_COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)

@@ -133,9 +133,7 @@ def init(
 def _with_first_admin(
     target: Target, request: admin_pb2.InitRequest, name: str | None, password_source: PasswordSource
 ) -> Target:
-    """Adds the user `name` to `request` as the first admin, and returns `target` with that user's credentials. If
-    `name` is None, it changes neither.
-    """
+    """Adds the user `name`, if any, to `request` as the first admin, and returns `target` with its credentials."""
     if name is None:
         if password_source.is_given:
             raise click.UsageError("a new password needs --admin NAME")
@@ -156,9 +154,7 @@ def _signs_in(target: Target) -> bool:
 
 
 def _create_or_find(target: Target, request: admin_pb2.InitRequest) -> tuple[int, admin_pb2.GetClusterResponse | None]:
-    """Creates the cluster, or finishes creating it. Returns `(cluster id, status)`, where the status is None unless the
-    cluster existed already.
-    """
+    """Creates the cluster, or finishes creating it. Returns its id, and its status if it existed already."""
     with AdminClient(target) as admin:
         existing = admin.retry_during_startup(lambda: _existing_cluster(admin, list(request.peer_addresses)))
         if existing is None:

@@ -1,6 +1,4 @@
-"""`raftcache jobs`, and the options of every command that submits a job. A job is a recorded change of the cluster,
-such as a replica move.
-"""
+"""`raftcache jobs`, and the options of every command that submits a job."""
 
 from dataclasses import dataclass
 from functools import wraps

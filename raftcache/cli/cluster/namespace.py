@@ -1,6 +1,4 @@
-"""`raftcache namespace`: manages namespaces, which are separate key spaces with their own quota, eviction policy and
-default TTL.
-"""
+"""`raftcache namespace`: manages namespaces."""
 
 import functools
 from collections.abc import Callable

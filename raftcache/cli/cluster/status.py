@@ -61,7 +61,6 @@ def _fetch_cluster(target: Target) -> admin_pb2.GetClusterResponse:
 
 
 def _print_status(cluster: admin_pb2.GetClusterResponse, output: str, show: Callable[[str], None]) -> None:
-    """Prints the cluster's status as text with `show`, or as JSON if `output` asks for it."""
     cluster = without_closed_shards(cluster)
     if output == JSON:
         write_json("status", status_document(cluster))

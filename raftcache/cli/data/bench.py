@@ -242,7 +242,6 @@ def report_document(load: BenchWorkload, measured: BenchResult) -> Document:
 
 
 def _operations_per_second(latencies: LatencyHistogram, measured: BenchResult) -> float:
-    """Returns the throughput of the operations counted in `latencies` over the benchmark's duration."""
     return round(latencies.count / measured.seconds, 1) if measured.seconds else 0.0
 
 

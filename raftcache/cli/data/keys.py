@@ -335,7 +335,6 @@ def _condition_failed(schema: str, key: bytes, current: Entry | None, output: st
 
 
 def _abbreviate(value: bytes) -> str:
-    """Returns a value as printable text, cut to `SHOWN_BYTES_MAX` bytes."""
     shown = printable(value[:SHOWN_BYTES_MAX])
     return shown if len(value) <= SHOWN_BYTES_MAX else f"{shown}... ({len(value)} bytes)"
 

@@ -119,10 +119,8 @@ def revoke(number: int, target: Target, output: str) -> None:
 
 
 def _print_result(name: str, number: int, output: str, text: str = "ok") -> None:
-    """Prints `text`, or a JSON document of the schema `name` with the lease's id."""
     show(output, name, {"lease": str(number)}, text)
 
 
 def _lease_not_found(number: int) -> CliError:
-    """Returns the error (exit code 3) that says that the lease with this id does not exist."""
     return CliError(f"lease {number} has expired, was revoked, or was never granted", code=ExitCode.NOT_FOUND)

@@ -163,7 +163,6 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
 
 
 def _environment() -> dict[str, str]:
-    """Returns this process's environment without the variables of the `RESERVED_SECTIONS`."""
     own = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}__" for section in RESERVED_SECTIONS)
     return {name: value for name, value in os.environ.items() if not name.startswith(own)}
 
@@ -200,7 +199,6 @@ def _ready_file(cluster: DevCluster, node: DevNode) -> Path:
 
 
 def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
-    """Returns the error for a node that did not start, with the end of its log as the hint."""
     return CliError(f"{node.name} {what}; the last lines of its log:", hint="\n".join(log_tail(cluster.log(node))))
 
 

@@ -380,9 +380,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
 
 
 def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
-    """Returns the banner lines that suggest killing a node. If the cluster would lose its majority, a second line
-    suggests restarting the node.
-    """
+    """Returns the banner lines that suggest killing a node, and restarting it if the majority would be lost."""
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
         return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
@@ -393,9 +391,7 @@ def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
 
 
 def _supervise(cluster: DevCluster, ending: int) -> None:
-    """Watches the cluster, and reports each node that dies. When the descriptor `ending` becomes readable, it stops the
-    cluster, unless another command already has.
-    """
+    """Reports each node that dies, and stops the cluster when the descriptor `ending` becomes readable."""
     from raftcache.cli.dev import cluster as dev_cluster
 
     told: set[object] = set()
@@ -498,7 +494,6 @@ def _is_in_foreground(cluster: DevCluster) -> bool:
 
 
 def _pid_text(node: DevNode) -> str:
-    """Returns a node's pid for a table, or "-" if its process is dead."""
     return str(node.process.pid) if node.process is not None and node.state != "dead" else "-"
 
 
@@ -562,9 +557,7 @@ _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=
 def _for_each_node(
     ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
 ) -> None:
-    """Calls `act` for each named node under the cluster's lock, and prints the text that it returns. With JSON output
-    it prints the cluster's new state instead.
-    """
+    """Calls `act` for each named node under the cluster's lock, and prints the outcome."""
     chosen = _choose_tag(ctx, tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)

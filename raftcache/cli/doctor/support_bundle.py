@@ -71,14 +71,12 @@ def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, s
 
 
 def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
-    """Yields the files with the cluster's status and the doctor's report."""
     yield "status.txt", click.unstyle(status_text(cluster))
     yield "status.json", json.dumps(status_document(cluster), indent=1)
     yield "doctor.txt", click.unstyle(report_text(check_cluster(admin, cluster)))
 
 
 def _event_files(admin: AdminClient) -> BundleFiles:
-    """Yields the files with the cluster's events."""
     found = admin.query(admin_pb2.ListEventsRequest(limit=LIMIT_MAX))
     yield "events.txt", click.unstyle("\n".join(map(event_text, found.events)))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)

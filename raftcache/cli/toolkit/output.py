@@ -152,7 +152,6 @@ def _escape_byte(byte: int) -> str:
 
 
 def _escape_character(character: str) -> str:
-    """Returns a character, escaped as in Python if it is a backslash or not printable."""
     if character == "\\":
         return "\\\\"
     return character if character.isprintable() else ascii(character)[1:-1]

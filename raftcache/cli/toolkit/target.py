@@ -192,9 +192,7 @@ def has_terminal() -> bool:
 def _find_endpoints(
     given: str | None, name: str, profiles: Profiles, *, creates_profile: bool
 ) -> tuple[str | tuple[str, ...], str]:
-    """Returns the unparsed endpoints, and a phrase that says where they come from. `given` is the value of
-    `--endpoints`, and `name` that of `--profile`.
-    """
+    """Returns the unparsed endpoints and their origin. `given` is from `--endpoints`, and `name` from `--profile`."""
     from raftcache.cli.toolkit.dev_state import all_tags
     from raftcache.cli.toolkit.endpoints import find_default_endpoints
 

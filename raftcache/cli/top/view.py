@@ -106,7 +106,6 @@ def _nodes_table(nodes: list[Document], count: int, names: dict[int, str]) -> st
 
 
 def _namespaces_table(namespaces: list[Document], count: int) -> str:
-    """Returns a table with the hit ratio and the rates of the first `count` namespaces."""
     rows = [
         (each["name"], _percent(each["hit_ratio"]), *(_number(each[name]) for name in _NAMESPACE_RATES))
         for each in namespaces[:count]

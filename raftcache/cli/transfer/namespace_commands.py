@@ -45,7 +45,6 @@ class NamespaceCommands:
         return listed.namespaces[0].settings.default_ttl_ms
 
     def _request(self, commands: list[Command]) -> admin_pb2.RunRedisCommandsRequest:
-        """Returns the request that runs `commands` in the namespace."""
         messages = [admin_pb2.RedisCommand(arguments=command) for command in commands]
         return admin_pb2.RunRedisCommandsRequest(namespace=self._namespace, commands=messages)
 

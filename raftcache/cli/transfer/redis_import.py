@@ -98,9 +98,7 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
 
 
 def _note_differences(copier: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
-    """Prints notes on the TTLs that the import shortened, and on what it left out. `others` maps Redis' other databases
-    to their numbers of keys, if known.
-    """
+    """Prints what the import changed or left out. `others` has the key counts of Redis' other databases, if known."""
     if copier.cut_ttls:
         note(f"shortened {plural(copier.cut_ttls, 'TTL')} to 100 years")
     if not source.can_watch:
@@ -231,9 +229,7 @@ class _RedisCopier:
         self._collections.abandon()
 
     def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
-        """Records it if a collection was not copied exactly: its TTL was shortened, it changed while it was read, or
-        its consumer groups were left out. `last` is its last part, and `ttl_ms` its TTL in Redis.
-        """
+        """Records it if a collection was not copied exactly. `last` is its last part, and `ttl_ms` its TTL in Redis."""
         self.cut_ttls += ttl_ms > TTL_MS_MAX
         name = f"the {last.type} {last.key[:80]!r}"
         if last.changed:

@@ -168,7 +168,6 @@ class RollingRunner:
                 )
 
     def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
-        """Sleeps for one poll interval, fetches the cluster's status, and returns the next step."""
         time.sleep(POLL_SECONDS)
         return self._plan.next_step(self._admin.with_retries(self._admin.cluster))
 

@@ -144,8 +144,7 @@ class CachedCall:
     Call `lookup` first. After a miss, compute the result and call `store`. Always end with `release`. A background
     refresh calls `claim_refresh` in place of `lookup`.
 
-    The *claim* is a key that gives one caller the right to compute the result. Each invalidation tag has a key that
-    holds a random *token*. Deleting that key invalidates the tag's results.
+    The *claim* is a key that gives one caller the right to compute the result.
     """
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:

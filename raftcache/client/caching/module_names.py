@@ -34,9 +34,7 @@ def class_name(cls: type) -> str:
 
 @cache
 def _name_of_file(file: str, *, is_main: bool) -> str:
-    """Returns the dotted module name of `file`, or "" if there is no such file. The directories above it that have an
-    `__init__.py` count as its packages.
-    """
+    """Returns the dotted module name of `file`, or "" if there is no such file."""
     # A script is often started through a symbolic link with another name.
     path = Path(file).resolve() if is_main else Path(file).absolute()
     if not path.is_file():

@@ -259,7 +259,6 @@ class BatchRun:
         self._release_sequence(item)
 
     def _release_sequence(self, item: _BatchItem) -> None:
-        """Releases the operation's sequence number, if it has one."""
         reserved, item.reserved = item.reserved, None
         if reserved is not None:
             assert self._core.sessions is not None

@@ -295,9 +295,7 @@ def _pages(
 
 
 def _fetch_page(core: ClientCore, request: kv_pb2.ScanRequest, stale: bool, timeout: float | None) -> Flow[Any]:
-    """Fetches one page of a scan, with the whole `timeout`, and returns the response. It sets the page token of
-    `request` for the next page; the token is empty after the last.
-    """
+    """Fetches one page of a scan, with the whole `timeout`, and advances `request` to the next page."""
     if stale:
         request.consistency = types_pb2.CONSISTENCY_STALE
     response = yield from send_with_retries(

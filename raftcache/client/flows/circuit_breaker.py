@@ -32,11 +32,7 @@ class CircuitOpen(DeadlineExceeded):
 
 
 class CircuitBreaker:
-    """One client's circuits: one for each shard, and one for the whole cluster. A timeout opens a circuit, which then
-    refuses all calls but a periodic *probe*.
-
-    Threads share the circuits without a lock: a race causes one probe more or less.
-    """
+    """One client's circuits. Threads share them without a lock: a race causes one probe more or less."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

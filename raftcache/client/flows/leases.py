@@ -191,12 +191,10 @@ class Lease(Generic[Signal]):
         yield from shielded(self._revoke())
 
     def _request_grant(self) -> Flow[None]:
-        """Requests the lease and stores its id."""
         request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
         self.id = (yield from self._send(request, exactly_once=True)).lease
 
     def _revoke(self) -> Flow[None]:
-        """Revokes the lease if it was granted, and ignores errors."""
         if self.id:
             with suppress(RaftCacheError):
                 yield from self._send(lease_pb2.RevokeLeaseRequest(lease=self.id))
@@ -306,5 +304,4 @@ class Lock(Lease[Signal]):
         self._on_response((yield from self._send(request)))
 
     def _on_response(self, response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
-        """Stores the lease id, the fencing token and the current holder from a response."""
         self.id, self.token, self._holder = response.lease, response.token, parse_holder(response)

@@ -82,9 +82,7 @@ class OperationOutcome(NamedTuple, Generic[F]):
 
 
 class PipelineState(Generic[F]):
-    """The queued operations and the in-flight requests of one pipeline. Its *window* limits the number of unfinished
-    operations. It does no I/O and is not thread-safe.
-    """
+    """The queued operations and the in-flight requests of one pipeline. It is not thread-safe."""
 
     def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock, namespace: str = "") -> None:
         self.endpoint = endpoint
@@ -231,7 +229,6 @@ class PipelineState(Generic[F]):
         return OperationOutcome(item.future, None, self._annotate(error))
 
     def _annotate(self, error: RaftCacheError) -> RaftCacheError:
-        """Adds the pipeline's endpoint and the number of attempts to `error`, and returns it."""
         error.node = self.endpoint
         error.attempts = 1
         return error

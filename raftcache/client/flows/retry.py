@@ -167,9 +167,7 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
 
 
 class RetryState:
-    """The deadline, attempts and failures of one client call. It computes the backoff, and builds the error with which
-    the call ends.
-    """
+    """The state of one client call. It computes the backoff, and builds the error with which the call ends."""
 
     __slots__ = (
         "_attempt_ns",
@@ -350,5 +348,4 @@ class RetryState:
         )
 
     def _describe_attempts(self) -> str:
-        """Returns the number of attempts as text, such as "3 attempts"."""
         return "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"

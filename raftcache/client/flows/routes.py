@@ -182,9 +182,7 @@ class ClientRoutes:
         return endpoint
 
     def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """Picks an available endpoint for `shard`. With direct routing, the first choice is the leader, and the second
-        a random replica. A `stale` read goes straight to a random replica.
-        """
+        """Picks an available endpoint for `shard`. Direct routing prefers the leader, except for a `stale` read."""
         failed = self._failed_ns
         if self._direct and shard != NO_SHARD:
             if not stale:

@@ -128,9 +128,7 @@ class CacheProtocol:
             self._end(delegation, reason)
 
     def _extend(self, delegation: HeldDelegation, now: float) -> None:
-        """Queues a request to extend `delegation`. If the leader wants to know which keys were read from the cache, the
-        request lists the oldest unreported ones.
-        """
+        """Queues a request to extend `delegation`, with the oldest unreported reads if the leader wants them."""
         request = CacheRequest(delegation=delegation.id, shard=delegation.shard, extend_at=now)
         if delegation.reports_reads:
             request.read.extend(self._store.take_read(delegation, CACHE_LIST_KEYS_MAX))
@@ -142,9 +140,7 @@ class CacheProtocol:
         self._outbox.append(request)
 
     def _end(self, delegation: HeldDelegation, reason: str) -> None:
-        """Drops the copies of `delegation`, and queues a request that gives it back to the node. The statistics count
-        the resulting misses under `reason`.
-        """
+        """Drops the copies of `delegation`, and gives it back. The resulting misses are counted under `reason`."""
         delegation.until = -math.inf
         del self._by_id[delegation.id], self._by_shard[delegation.shard]
         for key in [*sorted(delegation.keys), *delegation.fetching]:

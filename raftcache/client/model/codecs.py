@@ -112,7 +112,6 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
 
 
 def _signature(secret: bytes, data: bytes) -> bytes:
-    """Returns the HMAC-SHA256 of the pickled `data`."""
     return hmac.digest(secret, _PURPOSE + data, "sha256")
 
 

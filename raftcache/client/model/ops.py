@@ -307,7 +307,6 @@ def cas(
 
 
 def _parse_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
-    """Parses the response of a compare-and-swap."""
     current = parse_entry(response.current) if response.HasField("current") else None
     return CasResult(response.succeeded, current, response.header.revision, response.header.shard)
 

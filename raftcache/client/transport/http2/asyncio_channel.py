@@ -217,10 +217,7 @@ class Http2Channel:
             self._fail_waiting(why)
 
     def _fail_waiting(self, why: reconnect.DialFailure | None, *, failover_only: bool = False) -> None:
-        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
-
-        With `failover_only`, it fails only the calls that can go to another endpoint.
-        """
+        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if it is None."""
         waiting, self._waiting = self._waiting, deque()
         for call in waiting:
             if failover_only and not call.can_fail_over:

@@ -168,9 +168,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._write()
 
     def _write(self) -> None:
-        """Writes the queued bytes. It closes the socket if the connection has ended, or is shutting down and has no
-        calls left.
-        """
+        """Writes the queued bytes, and closes the socket once the connection has ended or is drained."""
         transport = self._transport
         if transport is None or not self._is_usable():
             return
@@ -221,7 +219,6 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._timer = self._loop.call_later(seconds, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Runs the liveness check after `CHECK_DELAY_SECONDS`."""
         self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check)
 
     def _check(self) -> None:

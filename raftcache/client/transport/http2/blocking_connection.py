@@ -35,10 +35,7 @@ cannot see.
 
 
 class BlockingConnection(ConnectionState):
-    """One HTTP/2 connection to a node, used without an event loop.
-
-    `on_silent(connection)` is called when the node does not acknowledge a PING in time.
-    """
+    """One HTTP/2 connection. `on_silent(connection)` is called when the node does not acknowledge a PING in time."""
 
     def __init__(
         self,

@@ -72,9 +72,7 @@ class PoolContext:
 
 
 class BlockingPool:
-    """A thread-safe pool of connections to one endpoint. A connection is *idle*, *checked out* for the exclusive use of
-    one thread, or *shared* by many calls and served by a background thread.
-    """
+    """A thread-safe pool of connections to one endpoint."""
 
     def __init__(self, endpoint: str, context: PoolContext) -> None:
         self._endpoint = endpoint
@@ -165,9 +163,7 @@ class BlockingPool:
             self._fail_waiting(None)
 
     def _dispatch(self) -> None:
-        """Starts waiting calls on free streams. If calls remain, it opens another connection, or fails them if the node
-        is unreachable.
-        """
+        """Starts waiting calls on free streams, and connects for the rest, or fails them if the node is unreachable."""
         if self._context.closed:
             self._fail_waiting(None)
         waiting = self._waiting
@@ -298,9 +294,7 @@ class BlockingPool:
         return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:
-        """Handles a connection whose PING went unanswered. It marks the endpoint as unresponsive, and stops the reuse
-        of the connections that are idle now, in all pools.
-        """
+        """Handles a missed PING. The connections that are idle now, in all pools, are not used again."""
         self._context.silence_ns = self._clock.monotonic_ns()
         self._history.unresponsive = True
 
@@ -358,10 +352,7 @@ class BlockingPool:
         return True
 
     def _fail_waiting(self, why: reconnect.DialFailure | None, *, failover_only: bool = False) -> None:
-        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
-
-        With `failover_only`, it fails only the calls that can go to another endpoint.
-        """
+        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if it is None."""
         calls = list(self._waiting)
         self._waiting.clear()
         for call in calls:

@@ -168,9 +168,7 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
-        """Fails the call as timed out if its deadline has passed. It does so earlier if the periodic `call.recheck`,
-        which `run` executes, finds that the shard's leader has changed.
-        """
+        """Fails the call as timed out if its deadline has passed, or `call.recheck` finds a change of leader."""
         if one.connection is None:
             one.pool.check_waiting()
         now_ns = self._clock.monotonic_ns()
@@ -184,9 +182,7 @@ class BlockingTransport:
 
 
 def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection], now_ns: int) -> None:
-    """Sends a call on a connection that this thread uses exclusively, or else on a shared one. `checked_out` maps each
-    pool to this thread's connection, and is updated.
-    """
+    """Sends a call on a connection that this thread keeps in `checked_out`, or else on a shared one."""
     if one.call.timeout <= 0:
         one.expire()
         return
@@ -238,7 +234,6 @@ class _BlockingCall(PendingCall):
             self.settled.release()
 
     def expire(self) -> None:
-        """Fails the call as timed out, unless it has already ended."""
         if not self.done:
             self.give_up(attempt_timed_out(self.endpoint, sent=self.connection is not None))
 
