@@ -169,7 +169,6 @@ class Fanout:
 
 
 def _page_bytes(reply: Reply) -> int:
-    """Returns the bytes of the keys and values in a reply to a scan, or 0 for any other reply."""
     result = reply.result
     return sum([len(each.key) + len(each.value) for each in result.entries]) if isinstance(result, ScanResult) else 0
 

@@ -69,9 +69,7 @@ class CheckedLeaseRequest:
         self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
 
     def _decide(self, reply: Reply) -> None:
-        """Checks the client's rights against the lease or lock in `reply`, and refuses the request if they do not
-        suffice. Otherwise it submits a write, or answers a read with the part that the user may see.
-        """
+        """Serves the request as far as the client's rights on the lease or lock in `reply` allow."""
         operation, found = self._request.operation, reply.result
         assert isinstance(operation, LeaseOperation), type(operation)
         try:
@@ -123,16 +121,13 @@ class CheckedLeaseRequest:
         return visible
 
     def _could_have_made(self, found: LeaseResult, terms: LeaseTerms) -> bool:
-        """Returns whether the user has the rights to create a lease like `found`: one with these `terms`, and with the
-        same keys attached.
-        """
+        """Returns whether the user has the rights to create a lease with these `terms` and the keys of `found`."""
         for position, key in enumerate(found.keys):
             if not self._may(found.namespaces[position], key, reads=False, writes=True):
                 return False
         return self._may(terms.namespace, terms.key, reads=terms.is_claim, writes=True)
 
     def _may(self, namespace: int, key: bytes, *, reads: bool, writes: bool) -> bool:
-        """Returns whether the user may read (if `reads`) and write (if `writes`) `key` in `namespace`."""
         permissions = self._gateway.authorizer.permissions(self._peer.login, self._method)
         allowed = permissions.in_namespace(self._gateway.namespace_name(namespace))
         return (not reads or allowed.readable.contains(key)) and (not writes or allowed.writable.contains(key))

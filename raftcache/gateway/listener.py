@@ -198,9 +198,7 @@ class ClientLimiter:
         self.anonymous.discard(connection)
 
     def _evict(self) -> None:
-        """Closes the connections that hold the most memory, anonymous ones first, until the total is within
-        `limits.in_flight_bytes_max`.
-        """
+        """Closes the connections that hold the most memory, anonymous ones first, until the rest fit the limit."""
         self._evicting = False
         self._evict_anonymous(self.held_bytes - self.limits.in_flight_bytes_max)
         while self.held_bytes > self.limits.in_flight_bytes_max:

@@ -415,7 +415,6 @@ class RedisConnection(ClientSocket):
             self.request_turn()
 
     def _abort_unauthenticated(self, reason: str) -> None:
-        """Closes the connection of a client that has not signed in, and logs `reason`."""
         self._listener.limiter.on_refused(self.address, "", f"the Redis client has not signed in, and {reason}")
         self.abort()
 

@@ -215,9 +215,7 @@ class AuthService:
 
 
 def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> tuple[list[Entry], str]:
-    """Returns one page of a listing as `(entries, next cursor)`. It holds about `PAGE_BYTES` of `message(name)`, for
-    the sorted names beyond the cursor `after`. The last page has the cursor "".
-    """
+    """Returns the page of a listing beyond the cursor `after`, and the next cursor, which is "" at the end."""
     ordered = sorted(names)
     entries: list[Entry] = []
     size = 0

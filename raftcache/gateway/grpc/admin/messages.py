@@ -58,5 +58,4 @@ def _fields_to_copy(
 
 
 def _field_names(record: Any) -> set[str]:
-    """Returns the names of the fields of a dataclass or a msgspec struct."""
     return set(getattr(record, "__struct_fields__", None) or record.__dataclass_fields__)

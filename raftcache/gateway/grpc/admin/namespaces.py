@@ -148,7 +148,6 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
 
 
 def _slot(info: NamespaceInfo) -> int | None:
-    """Returns the slot of a pinned namespace, or None for a sharded one."""
     return pinned_slot(info.namespace.number) if is_pinned(info.namespace.number) else None
 
 

@@ -94,9 +94,7 @@ class _AdminMethod:
             return error_status_of(error)
 
     def _user_semaphore(self, caller: AdminCaller) -> AbstractAsyncContextManager[None]:
-        """Returns the semaphore that limits the concurrent calls of the caller's user. It is a no-op if the method
-        needs a privilege, or no user is known.
-        """
+        """Returns the semaphore that limits a known user's concurrent calls of a method that needs no privilege."""
         if isinstance(self._rule.right, Privilege) or not (user := caller.verified_user):
             return nullcontext()
         return self._user_semaphores.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))

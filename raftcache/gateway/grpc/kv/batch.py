@@ -179,9 +179,7 @@ class BatchRunner:
         self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
-        """Starts queued operations, and then passes `complete`, the list of finished batches, to `on_complete`. If
-        access control was switched on meanwhile, the operations first wait for a password check.
-        """
+        """Runs `_start_operations`, which waits for a password check if access control was switched on meanwhile."""
         authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
         if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):
             self._deferred = True
@@ -193,9 +191,7 @@ class BatchRunner:
         self._start_operations([])
 
     def _start_operations(self, complete: list[Batch]) -> None:
-        """Starts queued operations while the time and memory budgets allow. Batches that finish meanwhile are added to
-        the list `complete`, which is then passed to `on_complete`.
-        """
+        """Starts queued operations within the time and memory budgets, and reports the batches that are `complete`."""
         gateway = self._gateway
         share_bytes = gateway.limits.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
         while self._queued and self._request_bytes <= share_bytes and not self._deferred:
@@ -325,9 +321,7 @@ class BatchRunner:
         self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
-        """Counts one more result of `batch`. After the last one, it releases the batch's bytes in flight, and appends
-        the batch to `complete`.
-        """
+        """Counts one more result of `batch`, and appends the batch to `complete` after the last."""
         batch.remaining -= 1
         if not batch.remaining:
             self._gateway.in_flight.bytes -= batch.value_bytes

@@ -37,9 +37,7 @@ def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: Lease
 def _fill_lock(
     message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
 ) -> None:
-    """Fills `message` with the caller's lease and the lock's holder. A caller that holds the lock also gets the fencing
-    token.
-    """
+    """Fills `message` with the caller's lease and the lock's holder."""
     message.lease = result.claim
     if result.holder:
         holder = message.holder

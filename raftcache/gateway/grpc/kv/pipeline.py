@@ -29,10 +29,7 @@ from raftcache.v1 import kv_pb2
 
 
 class PipelineStream:
-    """The `StreamHandler` of one `Pipeline` call. It runs the batches concurrently, and sends one response for each.
-
-    Its *window* limits the batches, operations and bytes in progress. It stops reading while the window is full.
-    """
+    """The `StreamHandler` of one `Pipeline` call. It runs the batches concurrently, and sends one response for each."""
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -202,7 +199,6 @@ class PipelineStream:
         self._was_reading = reading
 
     def _maybe_finish(self) -> None:
-        """Ends the stream if it is closing and every batch has its response."""
         if self._closing and not self._running_batches and not self._finished:
             self._finished = True
             self._sink.finish(None if self._final_error is None else error_status_of(self._final_error))

@@ -108,9 +108,7 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
 
 
 class PutBatch:
-    """A batch in progress that holds only puts, and is sent as one request per shard. The caller submits `requests()`,
-    and passes each reply to `on_reply`.
-    """
+    """A batch of puts in progress. The caller submits `requests()`, and passes each reply to `on_reply`."""
 
     def __init__(
         self,
@@ -214,9 +212,7 @@ class PutBatch:
         return again
 
     def _on_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
-        """Handles the puts at `positions` that `shard` has refused. If the shard gave no `failure`, or `Unavailable`,
-        it returns requests that retry them one by one. Otherwise it stores `failure` as their result.
-        """
+        """Fails the puts at `positions` that `shard` has refused, or returns requests that retry them one by one."""
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
         error = error_from_reason(failure.reason, failure.message, definite=True)

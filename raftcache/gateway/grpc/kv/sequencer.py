@@ -237,7 +237,6 @@ class SlotSequencer:
 
 
 def _kind_of(request: Request) -> int:
-    """Returns whether the request is a `_READ`, a `_WRITE` without a session, or a `_SESSION_WRITE`."""
     if not request.operation.writes():
         return _READ
     return _WRITE if request.stamp is None else _SESSION_WRITE

@@ -332,9 +332,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
 
 
 def _encode_fragment(events: WatchEvents, previous: bool) -> None:
-    """Serialises about `FRAGMENT_BYTES` of the events that are not encoded yet, and appends them to `events.encoded`.
-    With `previous`, the events include their old values.
-    """
+    """Appends the next fragment to `events.encoded`. With `previous`, the events include their old values."""
     response, size = watch_pb2.WatchResponse(shard=events.shard), 0
     while size < FRAGMENT_BYTES and events.encoded_changes < len(events.changes):
         change = events.changes[events.encoded_changes]

@@ -114,9 +114,7 @@ class _BlockedAttempt(SlotRequest):
 
 
 class _BlockedCommand(BlockingCommand):
-    """One blocking command of a client, from its start to its reply. Each attempt runs it once at the leader. Between
-    attempts it waits in a feed (`WaiterFeed`), through which the leader wakes it.
-    """
+    """One blocking command of a client, from its start to its reply."""
 
     def __init__(
         self, owner: "BlockedClients", client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply
@@ -225,9 +223,7 @@ class _BlockedCommand(BlockingCommand):
         return attempt
 
     def _finish_or_wait(self) -> bool:
-        """Ends the command and returns False if it has timed out or has a `final_reply`. Otherwise it counts the client
-        as blocked, and returns True.
-        """
+        """Ends the command if that is due, or else counts the client as blocked. Returns whether it still waits."""
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
             self._finish(NULL_ARRAY if self.final_reply is None else self.final_reply)
@@ -321,9 +317,7 @@ class _BlockedCommand(BlockingCommand):
 
 
 class BlockedClients:
-    """Runs the blocking commands, such as BLPOP, of all Redis clients of this node. Each attempt runs a command once at
-    the leader. Each shard has a feed (`WaiterFeed`), which tells its leader who waits, and receives the wake-ups.
-    """
+    """Runs the blocking commands, such as BLPOP, of this node's clients, with one `WaiterFeed` for each shard."""
 
     def __init__(self, env: RedisEnv, dispatcher: Dispatcher) -> None:
         self.env = env
@@ -416,9 +410,7 @@ class BlockedClients:
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
     def _sleep_all(self, commands: list[_BlockedCommand], *, only_asleep: bool) -> Steps:
-        """Registers `commands` for wake-ups, except those with an attempt in flight. With `only_asleep`, it also skips
-        those that were already woken.
-        """
+        """Registers the idle `commands` for wake-ups. With `only_asleep`, it skips those that were already woken."""
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
             if blocked.is_waiting and blocked.attempt is None and (is_asleep or not only_asleep):
@@ -435,9 +427,7 @@ class BlockedClients:
         self.env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Sets the timers of the timeouts that are nearly due, and follows changes of leaders and of the cluster
-        metadata, such as a flush or a split. It repeats while there is anything to watch.
-        """
+        """Sets the timers that are nearly due, and follows changes of leaders and metadata, while there is work."""
         self._ticking = False
         if not (self._waiting or self._timeouts or self._feeds):
             return

@@ -50,10 +50,7 @@ class KeyWaiter(Struct, array_like=True):
 
 
 class WaiterUpdate(Struct, array_like=True):
-    """A node's message that tells a shard's leader which blocked clients (waiters) to add and remove.
-
-    Updates form a series. The node begins a new series after an error or a change of leader.
-    """
+    """A node's message that tells a shard's leader which blocked clients (waiters) to add and remove."""
 
     shard: ShardId
     series: int

@@ -203,9 +203,7 @@ class _ShardWaiters:
             self.wake(self._unswept.pop())
 
     def send_wake_ups(self, now_ns: int) -> None:
-        """Responds to each node's pending update with the ids of its woken waiters. A node with no pending update gets
-        them in response to its next update.
-        """
+        """Tells each node which of its waiters were woken, in response to its pending update or else its next."""
         for node in self.nodes.values():
             if node.woken:
                 node.answer(now_ns)
@@ -293,15 +291,12 @@ class WaiterRegistry:
         return shard
 
     def _keep_ticking(self) -> None:
-        """Schedules the next tick, unless it is scheduled or no shard needs it."""
         if self._shards and not self._ticking:
             self._ticking = True
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Checks some keys for missed wake-ups. Answers a node's long poll if one of its waiters was woken, or after
-        `HOLD_NS`. Drops the waiters of silent nodes, and of shards whose term has ended.
-        """
+        """Looks for missed wake-ups, answers the long polls that are due, and drops outdated waiters."""
         self._ticking = False
         self._keep_ticking()
         now_ns = self._env.gateway.clock.monotonic_ns()

@@ -79,7 +79,6 @@ def _serve_with_topology(client: RedisClient, describe: _Describe, lists_slots: 
 
 
 def _with_replicas(master: TopologyNode, members: list[TopologyNode]) -> list[TopologyNode]:
-    """Returns `master`, followed by the members that are listed as its replicas."""
     return [master] + [each for each in members if each.master is master]
 
 
@@ -130,9 +129,7 @@ def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
-    """Builds the reply of CLUSTER INFO. The state is `fail` if some slot has no master, or if this node is cut off from
-    the majority.
-    """
+    """Builds the reply of CLUSTER INFO. A node that is cut off from the majority reports all slots as failed."""
     epoch = client.env.gateway.routes.table().epoch
     assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
     served = 0 if client.services.topology.is_down() else assigned
@@ -174,7 +171,6 @@ def _disabled(client: RedisClient, ignored: list[bytes]) -> object:
 
 
 def _topology_command(name: str, describe: _Describe, *, lists_slots: bool = True) -> RedisCommand[RedisClient]:
-    """Returns the definition of a subcommand that describes the cluster."""
     syntax = fixed(describe=describe) + fixed(lists_slots=lists_slots)
     return RedisCommand(name, "stale", syntax, serve=_serve_with_topology, needs=RequiredRight.USER)
 

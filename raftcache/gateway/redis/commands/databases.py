@@ -75,9 +75,7 @@ class DatabaseChange:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns `listed` with the change applied, and notes the affected namespaces in `_numbers`. If the client
-        already has its reply, as after a timeout, `listed` is returned unchanged.
-        """
+        """Returns `listed` with the change applied, unless the client already has its reply, as after a timeout."""
         if self._replied:
             return listed
         changed = self._change(listed)

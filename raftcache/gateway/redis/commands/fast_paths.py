@@ -63,7 +63,6 @@ def _setex(key: bytes, time: int, value: bytes, unit: TimeUnit, name: str) -> Ke
 
 
 def _setnx(key: bytes, value: bytes) -> KeyOperation | None:
-    """Returns the `Put` for a SETNX."""
     return Put(key, value, conditions=(Condition(key, ConditionKind.ABSENT),))
 
 
@@ -94,7 +93,6 @@ def _value_reply(operation: KeyOperation, result: Result) -> object:
 
 
 def _exists_reply(operation: KeyOperation, result: Result) -> object:
-    """Returns the Redis reply 1 if the operation has found its key, and 0 if not."""
     return int(_entry_of(result) is not None)
 
 
@@ -106,7 +104,6 @@ def _set_reply(operation: KeyOperation, result: Result) -> object:
 
 
 def _success_reply(operation: KeyOperation, result: Result) -> object:
-    """Returns the Redis reply 1 if the write took effect, and 0 if not."""
     return int(_as_write_result(result).succeeded)
 
 

@@ -183,7 +183,6 @@ def _object_encoding(view: SlotView, key: bytes) -> object:
 
 
 def _expire_command(name: str, unit: TimeUnit) -> RedisCommand[RedisClient]:
-    """Returns the definition of the form of EXPIRE whose time has this `unit`."""
     syntax, fast_path = KEY + STRING + OPTIONS + fixed(unit=unit), None if unit.absolute else fast_paths.EXPIRE
     return RedisCommand(name, "write fast", syntax, _expire, fast_path=fast_path, access="w", reads_if=_has_condition)
 

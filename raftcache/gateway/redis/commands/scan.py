@@ -105,9 +105,7 @@ def _read_in_key_order(
     *,
     count_only: bool = False,
 ) -> Rounds[bool]:
-    """Scans each key range of `parts` in key order, and passes pages of at most `page_keys` keys to `on_page`. Stops
-    early and returns False if `on_page` returns False; otherwise returns True.
-    """
+    """Passes the pages of each key range of `parts` to `on_page`. Returns False as soon as `on_page` does."""
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:
         start, more = b"", True
@@ -285,7 +283,6 @@ def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
 
 
 def _random_key(client: RedisClient) -> object:
-    """Runs RANDOMKEY."""
     rounds = _random_key_rounds if readable_keys(client).everything else _random_readable_key_rounds
     return fan_out(client, partial(rounds, client))
 

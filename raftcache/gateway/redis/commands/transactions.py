@@ -118,9 +118,7 @@ class _RunningExec:
         return None
 
     def _next_phase(self, positions: list[int]) -> Steps:
-        """Selects the commands of the next phase. It appends their indexes to `positions` for commands on keys, and to
-        `_local_commands` for the rest. If the user has lost the right to run a command, its reply is an error.
-        """
+        """Divides the next phase's commands between `positions`, for those on keys, and `_local_commands`."""
         while self._next < len(self._calls):
             call = self._calls[self._next]
             if not self._maybe_refuse(self._next):

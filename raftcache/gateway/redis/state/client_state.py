@@ -223,9 +223,7 @@ class ClientState:
         return b"".join(replies)
 
     def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands that have the
-        same name and start time as the first one are recorded together.
-        """
+        """Records finished commands in the metrics, INFO's counters and the slow log."""
         on_ended, stats = self.env.limiter.on_ended, self.env.stats
         first, alike = pending_replies[0], 0
         slow_until_ns = now_ns - self.env.slow_log.threshold_ns

@@ -4,8 +4,7 @@ Database n is the namespace `redis-n`, which is created at its first use. So no 
 of other clients. Database 0 is not the default namespace, because a flush gives a namespace a new number, and that of
 the default namespace is fixed.
 
-A database is of one of two kinds. A *pinned* one keeps all its keys in one slot, and is as atomic as a single Redis. A
-*sharded* one spreads them over all shards by their hash slots.
+A database is pinned or sharded. A pinned one is as atomic as a single Redis.
 """
 
 from collections.abc import Callable

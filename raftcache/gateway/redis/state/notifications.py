@@ -64,10 +64,7 @@ def _events_of(change: Change) -> list[tuple[str, bytes]]:
 
 
 class KeyspaceNotifier:
-    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node.
-
-    While there are subscribers, one watcher follows the changes of all keys.
-    """
+    """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node."""
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
         self.event_flags: str = DEFAULT_EVENT_FLAGS

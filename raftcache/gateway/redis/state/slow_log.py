@@ -98,7 +98,6 @@ class SlowLog:
             self._trim()
 
     def _trim(self) -> None:
-        """Drops the oldest entries beyond `entries_max`."""
         while len(self.entries) > self.entries_max:
             self.entries.pop()
 

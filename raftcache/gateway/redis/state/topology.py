@@ -91,7 +91,6 @@ class ScanCursors:
         return found
 
     def _forget(self, user_and_cursor: tuple[int, int]) -> None:
-        """Removes a cursor if it is known."""
         self._positions.pop(user_and_cursor, None)
         self._by_user.discard(user_and_cursor)
 
@@ -123,9 +122,7 @@ def redis_node_id(node: NodeId) -> str:
 
 
 class RedisTopology:
-    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It is built from polls, which
-    ask all nodes which shards they lead.
-    """
+    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED."""
 
     def __init__(self, env: RedisEnv, databases: Databases) -> None:
         self.members: dict[NodeId, TopologyNode] = {}

@@ -96,9 +96,7 @@ class DatabaseFeed:
         self._env.gateway.node.submit([probe], CallbackSink(partial(self._on_probed, number)))
 
     def _on_probed(self, number: int, reply: Reply) -> None:
-        """Handles a shard's reply to the check for a flush. If the namespace `number` is gone, it ends the watcher and
-        refreshes the cluster metadata.
-        """
+        """Handles a shard's reply to the check whether the namespace `number` was flushed."""
         if number == self._number and isinstance(failure_of(reply), NamespaceNotFound):
             self.close()
             self._databases.refresh(self._namespace, None)

@@ -205,9 +205,7 @@ class Tracker:
                     writer.invalidate(key)
 
     def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
-        """Invalidates `key` for its readers other than `writer`, without waiting for the feed to report the write. It
-        stops at `EARLY_INVALIDATIONS_MAX`.
-        """
+        """Invalidates `key` for a limited number of readers other than `writer`, before the feed reports the write."""
         left = EARLY_INVALIDATIONS_MAX - self._early_invalidations
         for reader in self.table.readers(key)[:left] if left else []:
             if not self._early_invalidations:
@@ -233,9 +231,7 @@ class Tracker:
         return None
 
     def _broadcast(self, namespace: str, changes: list[Change]) -> Steps:
-        """Sends the BCAST clients invalidations for the changed keys that match their prefixes. The keys are filtered
-        only once for clients with equal prefixes and rights.
-        """
+        """Sends the BCAST clients invalidations for the changed keys that match their prefixes."""
         matches: dict[tuple[tuple[bytes, ...], PrefixSet], list[Change]] = {}
         for tracking in [each for each in self._broadcasts if each.readable_in(namespace).ranges]:
             if tracking.has_null_queued():
@@ -310,9 +306,7 @@ class Tracker:
             self._env.loop.call_later(CHECK_SECONDS, lambda: self._env.pacer.run(self._check(), self._schedule_check))
 
     def _check(self) -> Steps:
-        """Does the periodic upkeep: maintains the change feeds and invalidates expired keys. If no client has tracking
-        on, it also empties `table`.
-        """
+        """Does the periodic upkeep of the change feeds and of `table`."""
         self.maintain_feeds()
         for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
             yield from self._invalidate(key, None)

@@ -221,9 +221,7 @@ def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float |
 
 
 def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
-    """Returns what a BY or GET pattern finds for `element`: the element itself for `#`, a field of a hash for a pattern
-    like `user:*->name`, and otherwise the value of a key. Returns None if there is none, or the key has another type.
-    """
+    """Returns what a BY or GET pattern, such as `#` or `user:*->name`, finds for `element`, or None."""
     view.meter.count_scan(LOOKUP_COST_BYTES + len(pattern) + len(element))
     prefix, star, rest = pattern.partition(b"*")
     if not star:

@@ -94,9 +94,7 @@ def scan_fields(
 
 
 def _all_in_order(fields: FieldMap) -> Chunk | None:
-    """Returns all fields and values, in order, if the collection is a small set of integers or a small sorted set.
-    Redis scans those in a single reply. Returns None for any other collection.
-    """
+    """Returns the ordered fields and values of a collection that Redis scans in a single reply, or else None."""
     collection = fields.collection
     if collection.value_type is ValueType.SET and (integers := _sorted_integers(fields)):
         return integers, integers

@@ -153,7 +153,6 @@ def _parse_type(argument: bytes) -> bytes:
 
 
 def _type_of(client: ClientState) -> bytes:
-    """Returns the client's type for the TYPE filter: PUBSUB if it has subscriptions, and otherwise NORMAL."""
     return b"PUBSUB" if client.subscriptions else b"NORMAL"
 
 
@@ -227,9 +226,7 @@ def _kill_address(client: RedisClient, address: str) -> Steps:
 
 
 def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
-    """Closes the connections that match `wanted` and that `client` may close, and returns their number. If the client's
-    own connection is among them, it is closed after the reply.
-    """
+    """Closes the matching connections that `client` may close, its own after the reply. Returns their number."""
     connected, access, count = client.services.connected, client.access, 0
     for each in list(connected.values()):
         if each.id in connected and _may_interrupt(client, each) and wanted.matches(each):

@@ -57,7 +57,6 @@ def _config_get(client: RedisClient, globs: list[bytes]) -> object:
 
 
 def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
-    """Returns the settings whose names match one of `globs`."""
     found: set[str] = set()
     for glob in globs:
         pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())

@@ -182,9 +182,7 @@ class _SortedSetCombination:
         self._view.meter.count_read(size)
 
     def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
-        """Filters `scores`, which are members of the first input. An intersection keeps those that are in all other
-        inputs, and a difference those that are in none. Returns the kept members with their scores.
-        """
+        """Returns the members of `scores`, from the first input, that the intersection or difference keeps."""
         subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:
             if not scores or not other.members.length():

@@ -253,7 +253,6 @@ def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> I
 
 
 def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
-    """Returns the definition of an older variant of ZRANGE, such as ZREVRANGE."""
     return RedisCommand(
         name, "readonly", KEY + STRING + STRING + OPTIONS + fixed(by=by) + fixed(reverse=reverse), _zrange
     )
