@@ -1,9 +1,7 @@
 """The deterministic state machine of one shard: log entries go in, results and stored records come out.
 
 Nothing here does I/O, reads a clock or draws random numbers, so every replica that applies the same log reaches the
-same state. A *record* is one stored key-value pair with a checksum. A *command* is one write operation in the log, and
-a log entry holds a batch of commands. The *revision* is a shard's counter of writes, as in etcd. *Shard time* is a
-millisecond clock that advances only through the log; TTLs are measured in it.
+same state. A *record* is one stored key-value pair with a checksum. A log entry holds a batch of commands.
 
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
 - `applier`: applies the commands of an entry in steps, each at most once.

@@ -87,9 +87,7 @@ class SplitCopyBatch:
         return len(found), size
 
     def _add(self, record_key: bytes, record: bytes) -> None:
-        """Adds a record to the part for the child that owns its slot, and a segment of idempotency keys to both. A
-        key's record is verified first.
-        """
+        """Adds a record to the part for the child that owns its slot, and a segment of idempotency keys to both."""
         parts = list(self.parts)
         if record_key.startswith(TABLE_DATA):
             parts = [parts[slot_of_record(record_key) >= self._at]]

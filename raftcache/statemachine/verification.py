@@ -139,9 +139,7 @@ def verify(records: Records, index: IndexRecords | None = None) -> VerificationR
 def _compare(
     records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int
 ) -> None:
-    """Checks the stored metadata against `actual`, `usage` and `revision_max`, which were recomputed from the records.
-    Adds each mismatch to `found`.
-    """
+    """Adds to `found` each mismatch between the stored metadata and the values recomputed from the records."""
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
     ownership = SlotOwnership.load(records)

@@ -368,9 +368,7 @@ def _had_identity(disk: Disk, path: str) -> bool:
 
 
 def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DataDirectoryIdentity:
-    """Returns the stored identity with its count of starts raised, or a new identity for an unused directory. It saves
-    nothing.
-    """
+    """Returns the identity for this start, which is new in an unused directory. It saves nothing."""
     if _had_identity(disk, path):
         identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)

@@ -60,9 +60,7 @@ writes stall, the next tick ignores this limit, because the replica that supplie
 
 @dataclass(slots=True)
 class EvictionProgress:
-    """The state of eviction for one namespace of one shard, during one term of its leader. The *share* is the part of
-    the namespace's quota that the shard may use.
-    """
+    """The state of eviction for one namespace of one shard, during one term of its leader."""
 
     term: Term
     space_limits: tuple[int, int]

@@ -66,10 +66,9 @@ class ExpiryProgress:
 
 
 class KeyExpirer:
-    """Proposes the removal of expired keys in the shards that this node leads.
+    """Proposes the removal of expired keys, and the entries for deferred reads, in the shards that this node leads.
 
-    It also proposes the log entries for *deferred* reads. Such a read must wait until an entry makes its key's expiry
-    final, or renews its key's sliding TTL (one that each read restarts).
+    A deferred read waits until an entry makes its key's expiry final, or renews its key's sliding TTL.
     """
 
     def __init__(

@@ -64,9 +64,7 @@ class ReadGossip:
         hits.clear()
 
     def _buffer(self, replica: Replica, namespace: int, keys: list[bytes], *, to_followers: bool) -> None:
-        """Buffers `keys` for the leader, and with `to_followers` for all other replicas. The buffer is sent whenever it
-        reaches `KEYS_PER_MESSAGE` keys.
-        """
+        """Buffers `keys` for the leader, and with `to_followers` for all other replicas."""
         for at in range(0, len(keys), KEYS_PER_MESSAGE):
             some = keys[at : at + KEYS_PER_MESSAGE]
             self._reads.setdefault((replica, namespace, to_followers), []).extend(some)

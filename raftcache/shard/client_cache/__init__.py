@@ -1,10 +1,8 @@
 """The leader's side of the client cache: no write enters the log while a client may answer with the old value.
 
-The terms are those of NFSv4 (RFC 8881 §10.2). A *copy* is a key's entry, or its absence, in a client's memory. A
-*delegation* is a client's right to serve its copies of one shard until a time. The leader *recalls* copies before it
-proposes a write, and *revokes* a delegation that has run out. It knows the copies only in memory. The log records just
-the *cached slots*, and a new leader delays writes to those for a *grace period* of one delegation.
-`docs/how-it-works/client-cache.md` has the invariants.
+The terms are those of NFSv4 (RFC 8881 §10.2). A copy may also record a key's absence. The leader *revokes* a delegation
+that has run out. It knows the copies only in memory. The log records just the *cached slots*, and a new leader delays
+writes to those for a *grace period* of one delegation. `docs/how-it-works/client-cache.md` has the invariants.
 
 - `hub`: the caching clients of this node, and the entry point for the engine and the gateway.
 - `leader`: grants the delegations and the copies of one shard, during one term.

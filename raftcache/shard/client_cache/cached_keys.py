@@ -32,9 +32,7 @@ FREED_COPY_WORK_BYTES: Final = 256
 COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
 COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
-"""A key's cooldown doubles if the key is recalled again within this time after its last cooldown ended. The *cooldown*
-is the time after a recall in which no client may cache the key.
-"""
+"""A key's cooldown doubles if the key is recalled again within this time after its last cooldown ended."""
 COOLDOWNS_MAX: Final = 65_536
 """The most cooldowns of recalled keys that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest.
 """
@@ -56,9 +54,7 @@ class _KeyHolders:
 
 
 class CachedKeyTable:
-    """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys. After a recall, a
-    key has a *cooldown*, during which no client may cache it.
-    """
+    """Tracks which clients have which keys of one shard in their caches, and asks them to drop keys."""
 
     def __init__(self, totals: CacheTotals, wake: Callable[[], None]) -> None:
         """`wake` must schedule a call of `free_some`."""

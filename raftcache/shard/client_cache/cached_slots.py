@@ -17,10 +17,7 @@ from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership
 
 
 class CachedSlots:
-    """A leader's view of the *cached slots*: the replicated record of the slots whose keys clients may have cached. It
-    proposes changes to the record, and tracks the *grace period*, in which an earlier leader's delegations may still be
-    valid.
-    """
+    """A leader's view of the cached slots. It proposes changes to their record, and tracks the grace period."""
 
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
         """The grace period counts from `elected_ns`, which must not lie before this leader's election."""

@@ -102,9 +102,8 @@ class _QueuedFetch:
 class CacheLeader:
     """Grants the delegations and the copies of one shard, for as long as this node's replica leads it in one term.
 
-    A *fetch* is a client's request for a copy, and an *extension* a request to prolong its delegation. A copy is sent
-    only once its slot is *recorded* in the replicated list of *cached slots*, which tells the next leader where copies
-    may exist.
+    A *fetch* is a client's request for a copy, and an *extension* a request to prolong its delegation. A slot is
+    *recorded* once it is among the cached slots.
     """
 
     def __init__(
@@ -214,9 +213,7 @@ class CacheLeader:
             self._confirm_leadership(now_ns)
 
     def _confirm_leadership(self, now_ns: int) -> None:
-        """Starts a linearizable read to confirm the leadership, unless one is running. If it succeeds, the queued
-        extensions are granted.
-        """
+        """Starts a linearizable read to confirm the leadership for the queued extensions, unless one is running."""
         if self._is_confirming:
             return
         due = []

@@ -45,9 +45,7 @@ class VersionedDocument(Protocol):
 
 
 class DocumentStore:
-    """Builds the operations that read and write one versioned document in the catalog. It is stored as a *base*, which
-    is the whole document of some epoch, and one *patch* for each change.
-    """
+    """Builds the operations that read and write one versioned document in the catalog."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key

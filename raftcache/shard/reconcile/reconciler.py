@@ -91,9 +91,7 @@ class Reconciler:
         self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
-        """Checks in the cached metadata whether a shard that this node leads needs a step. If so, it asks the catalog
-        to confirm the metadata, and `_on_confirmed` then takes the step.
-        """
+        """Asks the catalog to confirm the cached metadata if a shard needs a step, which `_on_confirmed` then takes."""
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda metadata: metadata, self._on_confirmed)

@@ -107,11 +107,7 @@ class DocumentKind:
 
 
 class ReplicatedDocument(Generic[D]):
-    """One node's access to a replicated document. It updates the catalog's version, and keeps the cache current.
-
-    The catalog stores a whole version, the *base*, and a *patch* for each change. Its leader *pushes* changes to all
-    nodes, which also *pull* them from each other.
-    """
+    """One node's access to a replicated document. It updates the catalog's version, and keeps the cache current."""
 
     def __init__(
         self,
@@ -260,9 +256,7 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_head(), on_head)
 
     def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
-        """Reads and applies the stored patches, page by page, until the cache has `epoch`. If the next patch is no
-        longer stored, it retries with `from_base`, which reads the base first.
-        """
+        """Applies the stored patches until the cache has `epoch`. It starts from the base if the next one is gone."""
         known = self._cache.newest.epoch
         if known >= epoch:
             done(None)
@@ -292,14 +286,11 @@ class ReplicatedDocument(Generic[D]):
             raise _as_error(result)
 
     def _apply_full_document(self, data: bytes, epoch: int) -> None:
-        """Replaces the cached copy with the document encoded in `data`, if its version `epoch` is newer."""
         if epoch > self._cache.newest.epoch:
             self._cache.adopt(self._cache.decode(data, epoch))
 
     def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
-        """Brings the cache to `last_epoch` with the consecutive `patches`. It does nothing if there is a gap between
-        the cached version and the first patch.
-        """
+        """Brings the cache to `last_epoch` with the consecutive `patches`, if they reach back to the cached version."""
         document = self._cache.newest
         behind = last_epoch - document.epoch
         if 0 < behind <= len(patches):
@@ -389,9 +380,7 @@ class ReplicatedDocument(Generic[D]):
                 self._env.rpc.call(node, self._kind.push, changes, partial(self._on_push_response, node))
 
     def _on_push_response(self, node: NodeId, epoch: int | RaftCacheError | None) -> None:
-        """Handles the response to a push. A node that lacks earlier patches returns its `epoch`, and is then sent all
-        changes after it.
-        """
+        """Sends further changes to a node that lacked earlier patches, and so has answered a push with its `epoch`."""
         if isinstance(epoch, int) and (changes := self.changes_since(epoch)) is not None:
             self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 
@@ -429,7 +418,6 @@ def _as_error(result: object) -> RaftCacheError:
 
 
 def _error_raised_by(action: Callable[[], None]) -> RaftCacheError | None:
-    """Runs `action`, and returns the `RaftCacheError` that it raises, or None."""
     try:
         action()
     except RaftCacheError as error:

@@ -52,9 +52,7 @@ class ReplicaDiverged(Exception):
 
 
 class ConsistencyCheck:
-    """Periodically compares the state hashes of the replicas of each shard that this node leads. A replica that differs
-    from the majority is told to rebuild its state.
-    """
+    """Periodically compares the state hashes of the replicas of each shard that this node leads."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, state_repair: StateRepair

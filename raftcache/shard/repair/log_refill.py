@@ -84,9 +84,8 @@ class _Refill:
 class LogRefill:
     """Fetches the log entries that this node's replicas lack, and serves such requests from other nodes.
 
-    A *refill* is one replica's attempt to fetch them. A *span* is a run of entries of one term. A log's *vote floor* is
-    the term and index that it had reached before it was damaged. Its *remnants* are the intact entries that follow the
-    damaged part.
+    A *refill* is one replica's attempt to fetch them. A log's *remnants* are the intact entries that follow the damaged
+    part.
     """
 
     def __init__(

@@ -21,9 +21,7 @@ from raftcache.storage.wal.wal import ReplicaWrite
 
 
 class LogRepair:
-    """Repairs this node's log. It *vacates* each damaged segment: the entries that are still needed are written again.
-    It also arranges for unreadable entries to be replaced.
-    """
+    """Repairs this node's log: it vacates damaged segments, and has unreadable entries replaced."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:
         self.problem = ""
@@ -64,9 +62,7 @@ class LogRepair:
             self._observer.event("log_repaired")
 
     def _drop_unreadable_entry(self, replica: Replica) -> None:
-        """Gets rid of an unreadable log entry. It rebuilds the replica if the entry is not applied yet, and compacts
-        the log if a checkpoint covers the entry.
-        """
+        """Gets rid of an unreadable log entry, by rebuilding the replica or compacting its log."""
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
             self._lifecycle.rebuild(replica, str(replica.log.damage()))
@@ -81,6 +77,5 @@ class LogRepair:
         self._wal.damage.clear()
 
     def _report_repaired_hard_state(self, paths: list[str]) -> None:
-        """Emits `log_damaged` for each file of the hard state that was damaged and has been rewritten."""
         for path in paths:
             self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

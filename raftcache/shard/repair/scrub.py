@@ -268,9 +268,7 @@ class Scrubber:
         yield step
 
     def _check_some_records(self, audit: LiveStateCheck) -> bool:
-        """Verifies the next live records for about `STEP_NS`, and charges that to the rate limit. Returns False if it
-        has requested their pages instead.
-        """
+        """Verifies the next live records for about `STEP_NS`. Returns False if it has requested their pages instead."""
         began_ns = self._clock.monotonic_ns()
         is_cached = audit.request_pages()
         if is_cached:
@@ -319,7 +317,6 @@ class Scrubber:
         self._credit_bytes -= counted_bytes
 
     def _report(self, path: str, reason: str) -> None:
-        """Counts damage that was found in the file at `path`, and emits the event `damage_found`."""
         self._count_finding()
         self._observer.event("damage_found", file=path, reason=reason)
 

@@ -238,6 +238,5 @@ class RpcEndpoint:
         return self._report(from_node, OutcomeUnknown(f"node {self._node} failed on RPC {rpc_number}: {raised!r}"))
 
     def _report(self, peer: NodeId, error: RaftCacheError) -> RaftCacheError:
-        """Emits the event for a bad message from `peer`, and returns `error`."""
         self._observer.event("bad_request_from_node", from_node=peer, error=error.message)
         return error

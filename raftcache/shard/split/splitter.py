@@ -142,9 +142,7 @@ class Splitter:
             self._context.ready_queue.add(replica)
 
     def _step(self, replica: Replica, split: Split) -> None:
-        """Takes the next step of `split` at `replica`, which belongs to the parent shard. A follower does nothing
-        except route the parent's slots to the children once the parent is closed.
-        """
+        """Takes the next step of `split` at a replica of the parent. A follower only updates its routes."""
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} has no state"
         if not machine.is_open:
@@ -161,9 +159,7 @@ class Splitter:
     # --- Before the shard closes --------------------------------------------------------------------------------------
 
     def _copy_or_abort(self, replica: Replica, machine: StateMachine, split: Split) -> None:
-        """Starts or continues copying the parent into its children. If the split is cancelled or has failed, it
-        proposes an `AbortSplit` instead.
-        """
+        """Starts or continues copying the parent into its children, or aborts a cancelled or failed split."""
         shard, metadata = replica.shard, self._registry.metadata
         if (split_copy := self.split_copies.get(shard)) is None:
             if machine.namespaces.allocation.next_number < metadata.namespaces.next_number:

@@ -1,8 +1,7 @@
 """Decides when a replica takes a checkpoint, and how far its log is compacted behind it.
 
-A checkpoint is a synced, retained commit of the replica's database (`storage/state/store.py`). A newer one shortens the
-log to replay at a restart, lets the log on disk shrink, and lets the database reuse the pages that the older one
-retained.
+A newer checkpoint (`storage/state/store.py`) shortens the log to replay at a restart, lets the log on disk shrink, and
+lets the database reuse the pages that the older one retained.
 
 Rules of this file:
 - a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's
@@ -161,7 +160,6 @@ class Checkpointer:
     # --- Choosing the next one ----------------------------------------------------------------------------------------
 
     def _begin_next(self) -> None:
-        """Begins a checkpoint of the replica that needs one most, if any is due and none is running."""
         if not self.running and not self._closed and (replica := self._most_urgent()) is not None:
             self.begin(replica)
 
@@ -302,9 +300,7 @@ class Checkpointer:
             self._env.scheduler.call_soon(self._begin_next)
 
     def _sync_next(self) -> None:
-        """Starts to sync the database that has the most unsynced bytes, if it has at least `SYNC_EVERY_BYTES`. Only one
-        sync runs at a time.
-        """
+        """Starts to sync the database that has the most unsynced bytes, if that is due and no sync is running."""
         if self._syncing:
             return
         chosen, chosen_bytes = None, SYNC_EVERY_BYTES

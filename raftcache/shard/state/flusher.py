@@ -79,9 +79,7 @@ def _has_emptied_range(machine: StateMachine) -> bool:
 
 
 class Flusher:
-    """Writes the memtables of this node's replicas to LMDB, in slices that are short enough for the event loop. It
-    keeps their total memory bounded, and marks a replica as full when its LMDB map nearly is.
-    """
+    """Bounds the total memory of this node's memtables, and marks a replica as full when its LMDB map nearly is."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, ready_queue: ReadyQueue

@@ -119,9 +119,7 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
-        """Returns the pages that are ready for delivery, keyed by the revision just before each page. A failed fetch
-        has its error in place of a page. It also requests missing pages from other nodes.
-        """
+        """Returns the ready pages or fetch errors by the revision just before each, and requests missing pages."""
         found: dict[int, HistoryPage | RaftCacheError] = {}
         history = self._histories.current(self.shard)
         if history is not None:

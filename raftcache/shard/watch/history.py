@@ -249,7 +249,6 @@ class WatchHistories:
                 self._forget(shard)
 
     def _forget(self, shard: ShardId) -> None:
-        """Drops the shard's history, if it has one."""
         if shard in self._by_shard:
             self.held_bytes -= self._by_shard.pop(shard).held_bytes
 

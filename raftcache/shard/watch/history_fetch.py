@@ -264,7 +264,6 @@ def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
 
 
 def _encode(changes: list[Change]) -> bytes:
-    """Returns a page of changes as bytes for another node."""
     return HISTORY_PAGE.encode([(of.kind, of.namespace, of.key, of.revision, of.old, of.new) for of in changes])
 
 

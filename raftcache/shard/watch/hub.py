@@ -235,9 +235,7 @@ class WatchHub:
         self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
-        """Confirms `cursors` with the shard's revision in `reply`, and starts each watcher whose cursors are now all
-        confirmed. If the read has failed, it ends the watchers.
-        """
+        """Confirms `cursors` with the shard's revision in `reply`, or ends their watchers if the read has failed."""
         result = reply.result
         if isinstance(result, WrongShard):
             # The cursors move to the new shards as soon as this node hears of the split. The feed reads no more.
@@ -315,9 +313,7 @@ class WatchHub:
         return divided
 
     def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
-        """Replaces `old`, the cursor of a closed shard, with one for each shard in `spans`. The new cursors are paused
-        or unconfirmed if `old` was.
-        """
+        """Replaces `old`, the cursor of a closed shard, with one in the same state for each shard in `spans`."""
         watcher, closed = old.watcher, self._detach(old)
         old.is_replaced = True
         cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
@@ -408,24 +404,20 @@ class WatchHub:
         self._checking = False
 
     def _queue_feed(self, feed: ShardFeed) -> None:
-        """Queues the feed's work, unless it is queued already."""
         if not feed.working:
             feed.working = True
             self._work.append(feed.work(self.end))
 
     def _wake(self, feed: ShardFeed) -> None:
-        """Queues the feed's work, and schedules a turn."""
         self._queue_feed(feed)
         self._ready_queue.schedule_turn()
 
     def _queue_work(self, work: Iterator[int]) -> None:
-        """Queues `work`, and schedules a turn."""
         self._work.append(work)
         self._ready_queue.schedule_turn()
 
 
 def _no_owner_error() -> Unavailable:
-    """Returns the error for a watcher of slots for which this node knows no shard."""
     return Unavailable("some slots have no shard in this node's copy of the cluster metadata")
 
 

@@ -76,7 +76,6 @@ class RecordChecksums:
         return _find(self._buckets[self._bucket_of(checksum)], checksum) >= 0
 
     def _bucket_of(self, checksum: bytes) -> int:
-        """Returns the number of the bucket in which `checksum` belongs."""
         number = hash(checksum) & self._mask
         return number if number < len(self._buckets) else number & (self._mask >> 1)
 

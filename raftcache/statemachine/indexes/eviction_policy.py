@@ -55,10 +55,7 @@ _QUEUE_SHIFT: Final = 2
 
 
 class EvictionPolicy:
-    """The order in which to evict the keys of one namespace. This base class is LRU.
-
-    Keys that existed before the policy was created are added later, which is called *backfill*.
-    """
+    """The order in which to evict the keys of one namespace. This base class is LRU."""
 
     def __init__(self, loaded: KeyQueues | None = None) -> None:
         """`loaded` are the queues of the namespace's `LoadedKeys`, if it has any."""

@@ -45,11 +45,7 @@ _digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
-    """A 16-bit hash (*fingerprint*) of every stored key, to detect keys that a damaged store *hides*: they were stored,
-    but lookups or scans miss them. A *block* holds the fingerprints of one range of keys.
-
-    Keys here are record keys, with their table and namespace prefix.
-    """
+    """The fingerprints of all stored keys, which here are record keys, with their table and namespace prefix."""
 
     def __init__(self, records: Records, starts: list[bytes], prints: list[str]) -> None:
         """`starts` and `prints` are the `blocks_of` all keys in `records`. Both may be empty if there are no keys."""

@@ -172,12 +172,10 @@ class KeyQueues:
     # --- The hash table -----------------------------------------------------------------------------------------------
 
     def _bucket_of(self, key_hash: int) -> int:
-        """Returns the number of the bucket in which keys with this hash are."""
         bucket = key_hash & self._bucket_mask
         return bucket if bucket < len(self._buckets) else bucket & (self._bucket_mask >> 1)
 
     def _add_to_bucket(self, handle: int) -> None:
-        """Puts `handle` at the front of the bucket that its hash selects."""
         bucket = self._bucket_of(self._hashes[handle])
         self._next[handle] = self._buckets[bucket]
         self._buckets[bucket] = handle

@@ -116,10 +116,7 @@ class SortedKeyRuns:
 
 
 class Memtable:
-    """A write buffer in front of a `Records` store, with the same interface.
-
-    Writes go to the *active* table. `freeze` turns that into the *frozen* table, which `write_back` moves to the store.
-    """
+    """A write buffer in front of a `Records` store, with the same interface."""
 
     def __init__(self, stored: Records, checksums: RecordChecksums | None = None) -> None:
         """`checksums` may be left out if `stored` has no records of keys yet."""

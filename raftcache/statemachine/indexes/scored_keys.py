@@ -21,10 +21,7 @@ BLOCK_BYTES_MIN: Final = BLOCK_BYTES_MAX // 4
 
 
 class ScoredKeySet:
-    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time.
-
-    An *item* is an encoded score and key. A *block* packs one range of items into a `bytes` object.
-    """
+    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -112,5 +109,4 @@ def _item(score: int, key: bytes) -> bytes:
 
 
 def _sorted_items(block: bytes) -> list[bytes]:
-    """Returns the items of `block`, ascending."""
     return sorted(block.split(SEPARATOR)[1:-1])

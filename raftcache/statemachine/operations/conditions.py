@@ -61,10 +61,7 @@ _OPERATORS: Final[dict[Comparison, Callable[[Any, Any], bool]]] = {
 
 @dataclass(slots=True)
 class Condition:
-    """A test of one key, on which a write or transaction depends.
-
-    The operand is `number` for a version or a revision, and `value` for a value.
-    """
+    """A test of one key. The operand is `number` for a version or a revision, and `value` for a value."""
 
     key: bytes
     kind: ConditionKind

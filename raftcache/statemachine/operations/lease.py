@@ -294,9 +294,7 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
-    """Returns a lock's holder and number of waiters, and whether the caller's `lease` is among them. `lock` comes from
-    `lock_key`. `lease` is a live lease, or 0 for none.
-    """
+    """Returns the state of `lock`, a `lock_key`, for a caller with the live `lease`, or with 0 for none."""
     queue = leases.queue(table, lock)
     holder = table.get(key_of(queue[0]), LEASES) if queue else None
     if holder is None:

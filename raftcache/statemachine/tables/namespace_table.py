@@ -177,9 +177,7 @@ class NamespaceTable:
     # --- Quota checks -------------------------------------------------------------------------------------------------
 
     def refusal(self, number: int, epoch: int = ANY_EPOCH) -> Failure | None:
-        """Returns why a request cannot use the namespace `number`, or None if it can. `epoch` is the version of the
-        namespace list in which the sender looked the number up.
-        """
+        """Returns why a request that states `epoch` cannot use the namespace `number`, or None if it can."""
         if number < FIRST_NAMED_NAMESPACE:
             return None
         since = self._usable_since.get(number)

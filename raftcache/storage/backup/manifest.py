@@ -191,10 +191,8 @@ def _renamed_since(head: BackupShardHeader, listed: list[Namespace]) -> list[str
 
 
 def _slots_of(shards: Iterable[SavedShard]) -> set[int]:
-    """Returns the slots that any of these shards of a backup has."""
     return {slot for shard in shards for lo, hi in shard.head.ranges for slot in range(lo, hi)}
 
 
 def _digest(fields: dict[str, object]) -> str:
-    """Returns the checksum of a manifest: the SHA-256 of its `fields` as JSON, in hex."""
     return sha256(json.dumps(fields).encode()).hexdigest()

@@ -33,10 +33,7 @@ class TaskCancelled(Exception):
 
 
 class BackgroundTask:
-    """A handle for cancelling background work: the event loop calls `cancel`, and the work polls `check`.
-
-    The work returns a *continuation*: a callback that then runs on the event loop.
-    """
+    """A handle for cancelling background work: the event loop calls `cancel`, and the work polls `check`."""
 
     def __init__(self) -> None:
         self._cancelled = threading.Event()

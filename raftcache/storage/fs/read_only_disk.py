@@ -37,5 +37,4 @@ class ReadOnlyDisk(OsDisk):
 
 
 def _refusal(path: str) -> OSError:
-    """Returns the `EROFS` error with which a read-only tool refuses to change `path`."""
     return OSError(errno.EROFS, "this tool only reads", path)

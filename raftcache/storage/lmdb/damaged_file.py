@@ -168,9 +168,7 @@ class DamagedFile:
             yield None
 
     def _children(self, number: int, page: bytes) -> list[tuple[bytes, int]]:
-        """Returns `(first key, page number)` for each child of a branch page, without validating them. `page` is the
-        content of page `number`. The list is empty if that is not a branch page.
-        """
+        """Returns an unvalidated `(first key, page number)` for each child of `page`, if it is a branch page."""
         children: list[tuple[bytes, int]] = []
         for offset in _offsets(number, page, BRANCH):
             low, high, key_bytes = NODE.unpack_from(page, min(offset, len(page) - NODE_BYTES))

@@ -27,9 +27,7 @@ class Suspendable(Protocol):
 
 
 class OpenEnvironments:
-    """Tracks a node's open LMDB environments. To save file descriptors it *suspends* idle ones, which closes their
-    files until their next use.
-    """
+    """Tracks a node's open LMDB environments, and suspends idle ones."""
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
         """`open_max` limits the number of open environments. Those that are being copied or wait for a checkpoint stay

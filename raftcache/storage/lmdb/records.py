@@ -591,7 +591,6 @@ def _allocate_lock_file(directory: Path, readers: int) -> None:
 
 
 def _state_lost_error(directory: Path, action: str, error: Exception) -> StateLost:
-    """Returns the `StateLost` error which says that the LMDB `action` failed in `directory` with `error`."""
     return StateLost(
         f"live state in {directory}: LMDB {action} failed: {error}. The replica goes back to its checkpoint and "
         "replays the log; if this repeats, check the disk"

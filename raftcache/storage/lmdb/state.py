@@ -106,7 +106,6 @@ class LmdbEngine:
         self._require_open().suspend()
 
     def _require_open(self) -> LmdbRecords:
-        """Returns the LMDB environment, and asserts that it is open."""
         assert self._records is not None, "the database is closed"
         return self._records
 

@@ -28,9 +28,7 @@ STEP: JsonFormat[VerifierStep] = JsonFormat("a step of a verification", Verifier
 def verdict_on(
     path: str, root: bytes, cache_bytes: int, on_step: Callable[[VerifierStep], None] | None = None
 ) -> bytes:
-    """Verifies the LMDB commit whose meta page is `root`, in the file at `path`. Returns `INTACT`, or `DAMAGED`
-    followed by a description.
-    """
+    """Verifies the LMDB commit whose meta page is `root`, in the file at `path`, and returns the verdict."""
     try:
         with closing(CommitReader(path, root)) as reader:
             if reader.meta.file_bytes <= cache_bytes:

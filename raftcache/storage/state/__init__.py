@@ -1,8 +1,6 @@
 """A replica's state on disk: its database, its checkpoint, and the snapshots that it sends and receives.
 
-The *live state* is the database that the replica serves from. The *checkpoint* is one commit of that same database,
-which is synced and whose pages are kept from being overwritten. A *snapshot* is a copy of a checkpoint,
-usually on its way to another replica.
+The *live state* is the database that the replica serves from. The checkpoint is one commit of that same database.
 
 - `store`: `StateStore`, which verifies, opens, checkpoints and replaces a replica's state. Start here.
 - `state_copies`: opens the streams for snapshots and backups, and makes and receives temporary copies.

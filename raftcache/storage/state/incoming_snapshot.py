@@ -131,7 +131,6 @@ class IncomingSnapshotFile:
             )
 
     def _maybe_sync(self) -> None:
-        """Starts a background sync if `SYNC_EVERY_BYTES` are unsynced and none is running."""
         if self._open and self._draft.unsynced >= SYNC_EVERY_BYTES and self._syncing is None:
             self._draft.unsynced = 0
             self._syncing = self._tasks.start("incoming sync", self._sync, do_nothing)

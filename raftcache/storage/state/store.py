@@ -454,10 +454,7 @@ class StateStore:
         self._tasks.run("state sync", lambda _: self._writer.sync_database(path), on_done)
 
     def _commit(self, generation: int) -> tuple[CheckpointManifest, RetainedCommit, int]:
-        """Commits the flushed state and retains that commit, as the first step of a checkpoint.
-
-        Returns the new manifest, the retained commit, and the database's current `replaced_bytes()` counter.
-        """
+        """Commits the flushed state for a checkpoint. Returns its manifest, retained commit and `replaced_bytes()`."""
         assert self._records is not None, f"{self.directory} has no open state"
         self._live.flush()
         self._written_at_sync, replaced_bytes = self.written_bytes(), self._live.replaced_bytes()
@@ -624,7 +621,6 @@ class StateStore:
     # --- Generations ----------------------------------------------------------------------------------------------
 
     def _require_manifest(self) -> CheckpointManifest:
-        """Returns the manifest that names the checkpoint, and asserts that the replica has one."""
         assert self._manifest is not None, f"{self.directory} has no checkpoint"
         return self._manifest
 

@@ -1,7 +1,6 @@
 """The four commands of a shard split. Clients can send none of them.
 
-A shard never changes its slots. A split copies the records of a shard, the *parent*, into two new shards, its
-*children*, and then closes the parent for good:
+A split copies the parent's records into its children, and then closes the parent for good:
 
     parent's log    ... writes ...           CloseShard            (or AbortSplit, and the parent stays open)
     child's log     ImportRecords ... ImportRecords      OpenShard ... writes ...
