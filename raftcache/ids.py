@@ -1,16 +1,13 @@
 """The ids and log positions that all layers use, each as a type of its own.
 
-The catalog (shard 0, which holds the cluster metadata) allocates each `ReplicaId` and never reuses it. It is the Raft
-peer id, and appears in every message, log record and hard state. A `NodeId` is generated once and stored in the data
-directory.
+The catalog allocates each `ReplicaId` and never reuses it. It is the Raft peer id, and appears in every message, log
+record and hard state. A `NodeId` is generated once and stored in the data directory.
 """
 
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
-"""The id of one server process: a random 63-bit number, generated once and stored in the data directory. It is never
-0.
-"""
+"""The id of a node: a random 63-bit number, which is never 0."""
 
 ClusterId = NewType("ClusterId", int)
 """The id of a cluster: a random 63-bit number that `raftcache init` generates. It is never 0."""

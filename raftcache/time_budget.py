@@ -151,17 +151,13 @@ class SharedBudget:
             self._start_turn()
 
     def _start_turn(self) -> None:
-        """Starts to measure the time that callers may use in the current event-loop iteration, and schedules the reset
-        of that limit for the next iteration.
-        """
+        """Starts the time limit of the current event-loop iteration."""
         self._running = True
         self._budget.restart()
         self._call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
-        """Resets the time limit at the start of a new event-loop iteration, and resumes the callers that had to stop
-        for lack of time, until the new time is used up.
-        """
+        """Resumes the deferred callers in a new event-loop iteration, until its time is used up."""
         self._running = self._just_resumed = False
         if not self._waiting.groups:
             return

@@ -265,9 +265,7 @@ class Authorizer:
     def _on_verified(
         self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str | None
     ) -> None:
-        """Stores in `login` which of `hashes` its password has `matched`, and calls `done`. If the user's passwords
-        have changed meanwhile, it checks again first.
-        """
+        """Stores the result of a password check in `login`, and checks again if the user's passwords have changed."""
         if matched is None:
             done()
             return
@@ -380,7 +378,6 @@ class Authorizer:
             self._reject(login, "password", _WRONG_PASSWORD)
 
     def _password_hashes(self, name: str) -> tuple[str, ...]:
-        """Returns the stored password hashes of the user `name`, or none if there is no such user."""
         user = self.table.users.get(name)
         return () if user is None else user.password_hashes
 

@@ -90,9 +90,7 @@ class _LoginAttempts:
     """The attempts without a result yet, by the password's digest and the stored hashes."""
 
     def possible_guesses(self, now_ns: int) -> int:
-        """Returns how many recent sign-ins could be password guesses: the failed ones plus those not yet checked. It
-        first forgets expired failures.
-        """
+        """Returns how many recent sign-ins could be password guesses: those that failed or are not yet checked."""
         if now_ns - self.failed_ns > FORGET_FAILURES_NS:
             self.failures = 0
             self.wrong.clear()
@@ -197,9 +195,7 @@ class PasswordVerifier:
             self._hash_next()
 
     def _maybe_finish_without_hashing(self, attempt: _PasswordAttempt) -> bool:
-        """Finishes the attempt without hashing, and returns True, if its result is already known. The password is right
-        if it has matched before. It is wrong if all of the user's passwords are remembered and it differs from them.
-        """
+        """Finishes the attempt if the remembered passwords decide its result, and returns whether they do."""
         if matched := self._remembered_hash(attempt.digest, attempt.hashes):
             self._finish(attempt, matched)
         elif all(each in self._remembered for each in attempt.hashes):

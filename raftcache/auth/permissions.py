@@ -125,12 +125,10 @@ class Permissions:
 
 
 def _channels(rights: Role, access: Access) -> PrefixSet:
-    """Returns the pub/sub channels on which `rights` grant `access`."""
     return PrefixSet([grant.prefix for grant in rights.channels if grant.access is access])
 
 
 def _grants_all_keys(rights: Role) -> bool:
-    """Returns whether `rights` allow reading and writing every key of every namespace."""
     # Only grants for all namespaces match a name that no namespace can have.
     everywhere = NamespacePermissions(rights, "")
     return everywhere.readable.everything and everywhere.writable.everything

@@ -1,9 +1,7 @@
-"""The cluster metadata: the nodes, shards, settings, namespaces and jobs of a cluster, as immutable data and pure
-functions.
+"""The cluster metadata, as immutable data and pure functions.
 
-The catalog is shard 0, a Raft group like any other. Its state holds the cluster metadata as one document, of which
-every node keeps a copy. The metadata says where to look and what is wanted. It is not the authority: a shard's state
-machine decides which slots the shard owns, and a Raft group's log decides who its members are.
+Every node keeps a copy of the metadata, which says where to look and what is wanted. It is not the authority: a shard's
+state machine decides which slots the shard owns, and a Raft group's log decides who its members are.
 
 - `metadata`: the document itself (`ClusterMetadata`), its encoding, and changes of its nodes and settings.
 - `patch`: the difference between two versions of the document, which is what nodes store and send.

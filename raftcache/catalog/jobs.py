@@ -1,5 +1,4 @@
-"""Jobs. A job is the record, in the cluster metadata, of one change of the cluster, such as a replica move or a
-decommission.
+"""The jobs in the cluster metadata.
 
     submitted ──► queued ──► running ──► done | failed
                      │          └──► cancelling ──► cancelled, or done if it was too late

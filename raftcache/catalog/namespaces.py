@@ -1,5 +1,4 @@
-"""The list of namespaces in the cluster metadata. A namespace is a separate key space with its own limits and eviction
-policy.
+"""The list of namespaces in the cluster metadata.
 
 Rules of this file:
 - the methods are pure: a change returns a new list, or the same object if nothing changes. So every change may be
@@ -231,7 +230,6 @@ class NamespaceList:
                 raise PreconditionFailed(f"namespace {earlier.name} was renamed or replaced meanwhile: try again")
 
     def _renamed(self, name: str, *, to: str) -> Namespace:
-        """Returns a copy of the namespace `name` for the list's next epoch, renamed to `to` and not suspended."""
         return replace(self.named(name), name=to, renamed_epoch=self.epoch + 1, suspended_epoch=0)
 
     def _with(self, changed: list[Namespace]) -> "NamespaceList":
@@ -278,12 +276,10 @@ def kind_of(number: int) -> str:
 
 
 def _with_settings_of(model: Namespace, namespace: Namespace) -> Namespace:
-    """Returns `namespace` with the limits, the eviction policy and the default TTL of `model`."""
     return NamespaceChange(*model.limits(), model.eviction, model.default_ttl_ms).apply_to(namespace)
 
 
 def _is_pinned_in(number: int, ranges: SlotRanges) -> bool:
-    """Returns whether the namespace with this number is pinned to one of the slots in `ranges`."""
     slot = pinned_slot(number)
     return is_pinned(number) and any(lo <= slot < hi for lo, hi in ranges)
 

@@ -37,9 +37,7 @@ def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
 
 
 def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str, Any], Document]:
-    """Returns what changed from `old` to `new`, in two parts. The first maps each changed field to the keys that were
-    removed from it. The second is the blank document `empty`, filled with only the new values.
-    """
+    """Returns the two parts of the patch from `old` to `new`. The second is built on the blank document `empty`."""
     lost: dict[str, Any] = {}
     written: dict[str, Any] = {}
     for name in (each.name for each in fields(new) if each.name != "epoch"):
@@ -71,9 +69,7 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
 
 
 def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
-    """Returns `old` with a patch applied. `lost` maps each changed field to the keys to remove from it, and `part`
-    holds the new values.
-    """
+    """Returns `old` with a patch applied, whose two parts `lost` and `part` come from `_difference`."""
     values: dict[str, Any] = {}
     for name, keys in lost.items():
         written = getattr(part, name)

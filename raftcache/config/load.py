@@ -190,7 +190,6 @@ def public_fields() -> "dict[str, dict[str, Field[object]]]":
 
 
 def _field(section: str, key: str) -> "Field[object]":
-    """Returns the dataclass field that declares the setting `section.key`."""
     return section_fields(section)[key]
 
 

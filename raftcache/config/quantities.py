@@ -53,10 +53,7 @@ def parse_duration(text: str, *, unit: str) -> int:
 
 
 def _parse(text: str, units: Mapping[str, int | Fraction], *, bare: str, unit: str, examples: str) -> int:
-    """Parses a number with a suffix, and returns it multiplied by the suffix's factor in `units`.
-
-    `bare` is the suffix assumed if there is none. `unit` and `examples` are for the message of the `ValueError`.
-    """
+    """Parses a number with a suffix from `units`, by default `bare`. Raises: `ValueError`."""
     match = _QUANTITY.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"is not a number with a unit; write {examples}")

@@ -248,7 +248,6 @@ class TlsServer:
         pending.connection.close()
 
     def _schedule_handshakes(self) -> None:
-        """Has `_begin_handshakes` called once in the next event loop iteration."""
         if not self._begin_scheduled:
             self._begin_scheduled = True
             self._loop.call_soon(self._begin_handshakes)

@@ -134,9 +134,7 @@ class NamespaceSync:
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
-        """Handles the outcome of a proposal. When the last one in flight succeeds, the list is proposed to the shards
-        that still lack it. After an error, that is left to the next tick.
-        """
+        """Continues with the other shards when the last proposal succeeds. After an error, the next tick does."""
         self._proposing.discard(replica)
         if isinstance(outcome, InternalResult) and not self._proposing:
             self._update_leaders([])
@@ -200,9 +198,7 @@ class NamespaceSync:
         self._ask_nodes(wait)
 
     def _ask_nodes(self, wait: _AdoptionWait) -> None:
-        """Asks every node which shards have applied the list that `wait` is waiting for. It skips the nodes whose
-        previous request is still in flight.
-        """
+        """Asks every node which shards have applied the list that `wait` is waiting for."""
         for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
             wait.in_flight.add(node)
             self._env.rpc.call(node, ADOPT_NAMESPACES, wait.epoch, partial(self._on_response, wait, node))
@@ -247,9 +243,7 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:
-    """Returns whether the new list of namespaces, `listed`, changes a limit that is divided among the shards, that is,
-    a limit of a sharded namespace. The old limits are those that `machine` has stored.
-    """
+    """Returns whether `listed` changes a limit of a sharded namespace from the one that `machine` has stored."""
     shares = machine.namespaces.shares
     return any(
         each.limits() != shares[each.number].namespace.limits()

@@ -278,9 +278,7 @@ class ReplicaReader:
             self.wait_for_pages()
 
     def _has_advanced(self) -> bool:
-        """Returns whether the state may have changed since the last call: the state machine has applied something, or
-        is in the middle of an atomic command.
-        """
+        """Returns whether the state may have changed since the last call."""
         machine = self._machine
         if self._index == machine.applied_index and self._pauses == machine.pauses:
             return machine.mid_command

@@ -42,9 +42,7 @@ written whole. It is four disk pages; at that size the syncs cost more than writ
 
 
 class DiskNodeFiles:
-    """Implements `NodeFiles` on an open data directory. Large cluster metadata is saved as a *patch*: a file with the
-    changes since it was last written whole.
-    """
+    """Implements `NodeFiles` on an open data directory."""
 
     def __init__(
         self, disk: Disk, data: DataDirectory, wal_config: WalConfig, fatal: Callable[[str], NoReturn]
@@ -121,9 +119,7 @@ class DiskNodeFiles:
         return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
-        """Writes the file `name`: a line with the epoch and a checksum, then `document`. Returns False if the disk is
-        full; any other I/O error ends the process.
-        """
+        """Writes `document` to the file `name`. Returns False if the disk is full; other I/O errors end the process."""
         path = f"{self._data.path}/{name}"
         try:
             head = b"%d %08x\n" % (epoch, _checksum(epoch, document))
@@ -226,7 +222,6 @@ def _verify_checksum(content: bytes) -> tuple[bytes, int]:
 
 @contextlib.contextmanager
 def _translate_decode_errors(path: str) -> Iterator[None]:
-    """Turns an error from decoding the file at `path` into `Corruption`."""
     try:
         yield
     except (ValueError, KeyError, TypeError, AttributeError) as error:

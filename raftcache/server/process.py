@@ -509,9 +509,7 @@ class NodeProcess:
         *,
         shared: ListenerGroup,
     ) -> None:
-        """Stops listening on the host's shared ports, transfers the leaderships, and stops the node's own client
-        listeners. The caller closes the other components.
-        """
+        """Drains the node of its clients and leaderships. The caller closes the other components."""
         self._draining = True
         observer.event("node_draining")
         await shared.stop(LISTENER_GRACE_SECONDS)

@@ -21,9 +21,7 @@ POLL_SECONDS = 1.0
 
 
 class QuarantineGc:
-    """Deletes quarantined files that are no longer needed. A node quarantines its files when it starts over with a new
-    id. They are kept until the cluster has replaced the old node.
-    """
+    """Deletes quarantined files that are no longer needed."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk

@@ -293,7 +293,6 @@ class Supervisor:
             asyncio.get_running_loop().call_later(STOP_SECONDS, self._signal_all, signal.SIGKILL)
 
     def _signal_all(self, number: signal.Signals) -> None:
-        """Sends the signal `number` to the process of every running node."""
         for node in self._nodes:
             if node.pid is not None:
                 os.kill(node.pid, number)

@@ -47,8 +47,7 @@ JOURNALED_EVENTS = {
 class EventJournal:
     """A bounded, thread-safe store of recent events from this node and others. `raftcache events` reads it.
 
-    Beyond `UNMERGED_MAX` events of one name in a *round* (one second), those with the same reason are merged into an
-    *aggregate*: one event with a count.
+    An *aggregate* is one event with a count, into which the surplus events of a round are merged.
     """
 
     def __init__(

@@ -140,9 +140,7 @@ class EventLogger:
             root.setLevel(level_before)
 
     def _drop_or_stamp(self, _logger: object, _method: str, fields: Fields) -> Fields:
-        """Drops an event that exceeds the rate limit. Otherwise it adds the timestamp, and the counts of suppressed and
-        lost lines.
-        """
+        """Drops an event that exceeds the rate limit, or else adds the logger's own fields."""
         always = fields.pop("_always", False)
         if not always:
             suppressed = self._repeats.admit(fields)
@@ -207,7 +205,6 @@ class _StdlibHandler(logging.Handler):
         self._log.write(_level_of(record.levelno), "library_log", fields)
 
     def _traceback(self, record: logging.LogRecord) -> str:
-        """Returns the traceback of the record's exception as text."""
         formatter = self.formatter or logging.Formatter()
         assert record.exc_info is not None
         return formatter.formatException(record.exc_info)

@@ -197,7 +197,6 @@ class Metrics:
 
 
 def _histogram_family(metric: Metric) -> HistogramMetricFamily:
-    """Returns an empty Prometheus histogram family with the name, help text and labels of `metric`."""
     assert metric.kind is MetricKind.HISTOGRAM, metric
     return HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
 
@@ -219,7 +218,6 @@ def _labeled_counters(metric: Metric, registry: CollectorRegistry, *values: str)
 
 
 def _counter(metric: Metric, registry: CollectorRegistry) -> Counter:
-    """Creates the Prometheus counter that `metric` defines, registers it in `registry`, and returns it."""
     assert metric.kind is MetricKind.COUNTER, metric
     return Counter(metric.name, metric.help, metric.labels, registry=registry)
 

@@ -262,7 +262,6 @@ class _OtelSpan:
         return self.inner.is_recording()
 
     def set(self, name: str, value: Attribute) -> None:
-        """Sets the span's attribute `raftcache.<name>` to `value`."""
         # The prefix keeps our names apart from OpenTelemetry's own.
         self.inner.set_attribute(f"raftcache.{name}", value)
 

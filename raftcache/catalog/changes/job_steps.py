@@ -328,9 +328,7 @@ class JobStepper:
         return next(filter(None, obstacles), "")
 
     def _with_cause(self, waits_for: str, shards: list[ShardId]) -> str:
-        """Returns a job's note `waits_for`, followed by the reason why one of `shards` is held up, if known. The reason
-        is a failing snapshot, or else too few voters in sync.
-        """
+        """Returns a job's note `waits_for`, followed by the reason why one of `shards` is held up, if known."""
         conditions, metadata = self._conditions, self.metadata
         for number in shards:
             if failure := conditions.snapshot_failures.get(number):
@@ -382,9 +380,7 @@ class JobStepper:
         return self._follow_replica_change(job, spec)
 
     def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Updates the text that says what a running job waits for. If a replica's rebuild is stuck, it moves the
-        rebuild to another node. It never marks the job as done: the shard's leader does that when the change ends.
-        """
+        """Updates a running job's note, and moves a stuck rebuild elsewhere. Only the shard's leader marks it done."""
         if job.state is JobState.CANCELLING:
             return job
         shard = self.metadata.shards[spec.shard]

@@ -344,9 +344,7 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 def _with_restore_begun(
     spec: RestoreSpec, origin: JobOrigin, now_ms: int, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns the metadata with a restore job running. It submits a new job unless it can reuse one: a cancelled
-    restore, or the job that `init --for-restore` made.
-    """
+    """Returns the metadata with a restore job running. It reuses a cancelled one, or that of `init --for-restore`."""
     job = metadata.restore_job
     if job is None:
         metadata = submit_job(metadata, spec, origin, now_ms)

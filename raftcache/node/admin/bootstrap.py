@@ -128,9 +128,7 @@ class ClusterBootstrap:
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
-        """Sends the encoded plan to the node at `address`, and waits until that node is a member. It retries while an
-        earlier request runs there.
-        """
+        """Sends the encoded plan to the node at `address`, and waits until that node is a member."""
         clock = self._node.clock
         while True:
             try:

@@ -32,9 +32,7 @@ class DiagnosticsAdmin:
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
-        """Returns the nodes to ask for events: this node and the `event_peers`, which keep copies of all events. If one
-        of those is unreachable, it returns all nodes.
-        """
+        """Returns the nodes to ask for events: this node and the `event_peers`, or all if one peer is unreachable."""
         here = {self._node.node}
         others = set(event_peers(metadata)) - here
         if all(map(self._node.network.connected, others)):

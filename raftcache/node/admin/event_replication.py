@@ -59,9 +59,7 @@ class _EventPeerProgress:
 
 
 class EventReplicator:
-    """Sends this node's events to the *event peers*, the nodes that keep copies of all events. It also stores the
-    events of other nodes, and serves queries for events.
-    """
+    """Sends this node's events to the event peers, stores those of other nodes, and serves queries for events."""
 
     def __init__(self, node: Node, journal: EventJournal) -> None:
         self._node = node

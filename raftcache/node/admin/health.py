@@ -280,7 +280,6 @@ def _snapshot_failures(shard: ShardInfo, statuses: NodeStatuses) -> str:
 
 
 def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[NodeStatus]:
-    """Returns the status reports of the responding nodes that hold a replica of the shard."""
     return [statuses[replica.node] for replica in shard.replicas if replica.node in statuses]
 
 
@@ -317,10 +316,7 @@ def _pinned_findings(
 
 
 def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
-    """Yields a notice for each large pinned namespace that is outgrowing `node`'s memory or disk.
-
-    Large means at least a quarter of the node's data. `names` maps the numbers of those to check to their names.
-    """
+    """Yields a notice for each large pinned namespace among `names` that is outgrowing `node`'s memory or disk."""
     stored = sum([replica.state_bytes for replica in status.replicas])
     for replica in status.replicas:
         for number, size in replica.pinned_bytes.items():

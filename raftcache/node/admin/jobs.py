@@ -242,5 +242,4 @@ def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> Submit
 
 
 def _find_by_name(metadata: ClusterMetadata, name: str) -> Job | None:
-    """Returns the job whose id or idempotency key is `name`, or None."""
     return next((job for job in metadata.jobs.values() if name in (str(job.id), job.origin.key)), None)

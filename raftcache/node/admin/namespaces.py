@@ -223,9 +223,7 @@ class NamespaceAdmin:
         return parts
 
     async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
-        """Waits until the new list of namespaces, `listed`, has reached the nodes and the shards of the namespace
-        `name`. Returns the operator's message `response`, with a warning appended if the wait timed out.
-        """
+        """Waits for the nodes and the shards of `name` to adopt `listed`. Returns `response`, with any warning."""
         try:
             await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
         except Unavailable:
@@ -253,7 +251,6 @@ class NamespaceAdmin:
         return set(self._node.require_engine().registry.owners)
 
     def _shards_of(self, number: int) -> set[ShardId]:
-        """Returns the shards that may hold keys of the namespace with this number."""
         return self._node.require_engine().namespace_sync.shards_of(number)
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:

@@ -357,7 +357,6 @@ class HttpConnection(asyncio.Protocol):
         self.advance()
 
     def _set_timer(self, seconds: float, on_timeout: Callable[[], None]) -> None:
-        """Replaces the connection's timer with one that calls `on_timeout` after `seconds`."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(seconds, on_timeout)

@@ -65,9 +65,7 @@ class _SupervisorPages:
         self._listening = listening
 
     async def show_readiness(self, request: web.Request) -> web.Response:
-        """Responds with whether the supervised nodes are ready as a whole. A caller who may monitor the cluster also
-        gets the details of each node.
-        """
+        """Responds with whether the supervised nodes are ready as a whole, with details for those who may monitor."""
         responses = await self._ask_nodes(request, "/readyz")
         checks = host_checks({name: responses[name].text if name in responses else "" for name in self._nodes})
         status, text = readiness_report(checks, reasons=_may_monitor(responses), verbose=True)
@@ -103,9 +101,7 @@ class _SupervisorPages:
         return web.Response(status=307, text=f"see {location}\n", headers={hdrs.LOCATION: location})
 
     async def _ask_nodes(self, request: web.Request, path: str) -> dict[str, _NodeResponse]:
-        """Fetches `path` from all listening nodes on behalf of the caller of `request`. Returns the responses by node
-        name.
-        """
+        """Fetches `path` on behalf of the caller of `request`, and returns each listening node's response by name."""
         headers = {CALLER_HEADER: json.dumps(caller_of(request))}
         if authorization := request.headers.get(hdrs.AUTHORIZATION):
             # No valid credentials have other characters, and a header cannot be sent with all of them.

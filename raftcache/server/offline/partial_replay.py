@@ -131,11 +131,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
 
 class _PartialReplay:
-    """Replays the log on a state that lacks some records. It executes a command only if it is *certain*: sure to have
-    the same outcome as on the replicas. Keys that other commands may have written are deleted, and count as *lost*.
-
-    It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
-    """
+    """A replay that applies each command as an entry of its own, so the state's index runs ahead of the log's."""
 
     def __init__(self, machine: StateMachine, state: SalvagedState, closed: SlotOwnership | None) -> None:
         self.closed = closed
@@ -287,17 +283,12 @@ class _PartialReplay:
 
 
 def _whole_key(record_key: bytes, record: bytes) -> bytes:
-    """Returns the unshortened form of `record_key`. A long key is stored shortened, and its `record` holds the full
-    key. Any other key is returned unchanged.
-    """
+    """Returns the unshortened form of `record_key`, which its `record` holds."""
     return record_key[:DATA_PREFIX_BYTES] + decode_record(record_key, record).key
 
 
 def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
-    """Returns the stored keys that `operation` may change, except for leases, leased keys and expired keys.
-
-    An `Evict` names long keys in their shortened form. Their full form is looked up in `table` and returned.
-    """
+    """Returns the unshortened record keys that `operation` may change, except for leases, leased and expired keys."""
     if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage)):
         return []
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it

@@ -190,9 +190,7 @@ class _CheckpointSalvage:
         self._read_sums()
 
     def _read_sums(self) -> None:
-        """Loads each slot's expected key count and checksum sum into `_expected`. If they contradict the manifest's
-        totals, only the totals are used.
-        """
+        """Loads each slot's expected key count and checksum sum, or only the manifest's totals if they disagree."""
         stored, checkpoint = StateHash.load(self._records), self._checkpoint
         lost_pages = {page for page in range(SLOT_COUNT // PAGE_SLOTS) if self._is_missing(page_key(page))}
         totals = checkpoint.record_count, int(checkpoint.state_hash, 16)
@@ -204,9 +202,7 @@ class _CheckpointSalvage:
         self._expected = {slot: stored.of(Slot(slot)) for slot in listed} | {UNLISTED_SLOTS: rest}
 
     def deficits(self) -> dict[int, tuple[int, int]]:
-        """Returns the deficit of each slot that does not add up: the expected (key count, checksum sum) minus that of
-        the copied records.
-        """
+        """Returns the (key count, checksum sum) that the copied records lack, for each slot that does not add up."""
         lacking = dict(self._expected)
         for slot in self._found.counts():
             lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
@@ -251,12 +247,7 @@ class _CheckpointSalvage:
                     self._add(key, value)
 
     def finish(self, shard: ShardId, metadata: ClusterMetadata, entries: Iterable[LogEntry]) -> SalvagedState:
-        """Completes the copy as a state of `shard` by writing its counts, hashes and metadata. Returns a description of
-        the missing data.
-
-        If the shard's own metadata is lost, it is inferred from the cluster's `metadata` and the log `entries` after
-        the checkpoint.
-        """
+        """Completes the copy as a state of `shard`, and returns what is missing. The arguments are as for `salvage`."""
         records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
         slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
         unproven = sum(self._found.of(Slot(slot))[0] for slot in slots) - self._pages_in(set(slots))
@@ -340,9 +331,7 @@ class _CheckpointSalvage:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns the key in `_expected` against which `slot` is checked: the slot itself, or `UNLISTED_SLOTS` if its
-        own key count and checksum sum are unknown.
-        """
+        """Returns the key in `_expected` against which `slot` is checked."""
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:

@@ -123,5 +123,4 @@ def format_slots(ranges: SlotRanges) -> list[str]:
 
 
 def _slots_in(ranges: SlotRanges) -> set[int]:
-    """Returns all slots of the half-open `ranges`."""
     return {slot for lo, hi in ranges for slot in range(lo, hi)}

@@ -176,10 +176,7 @@ class DataDirectoryCheck:
         return report
 
     def _check_state(self, directory: str) -> Checkpoint | None:
-        """Checks all pages and records of the replica's checkpoint in `directory`, as a starting node does.
-
-        Returns the checkpoint's description, or None if it is missing, damaged, or marked as refused by the node.
-        """
+        """Checks the checkpoint in `directory` as a starting node does, and returns it, or None if it is unusable."""
         manifest = self._check_manifest(directory)
         if manifest is None or manifest.outdated:
             return None
@@ -228,7 +225,6 @@ class DataDirectoryCheck:
             self._record_damage(path, f"it has the content of another file ({error!r})", verdict)
 
     def _record_damage(self, path: str, what: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> None:
-        """Records damage of the file `path`, and worsens the overall verdict to at least `verdict`."""
         self.damage.append((path, what if path in what else f"{path}: {what}"))
         self.verdict = max(self.verdict, verdict)
 

@@ -202,7 +202,6 @@ def _builder(
 
 
 def _name(common_name: str) -> x509.Name:
-    """Returns an X.509 subject or issuer name that consists only of `common_name`."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 

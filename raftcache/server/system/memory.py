@@ -94,9 +94,7 @@ class MemoryMonitor:
         return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE if pages else 0  # resident, but for files
 
     def _read_cgroups(self) -> None:
-        """Recomputes the memory limit from the cgroups' files. Also recomputes this process's share: the limit minus
-        the memory that other processes in the cgroup use.
-        """
+        """Recomputes the cgroups' memory limit, and the part of it that other processes leave to this one."""
         self._read_ns = self._clock.monotonic_ns()
         self.limit_bytes = self._own_bytes_max = self._bytes_max
         for directory, version in self._cgroups:

@@ -148,7 +148,6 @@ class CertificateReloader:
         self._warn_of_expiry()
 
     def _warn_of_expiry(self) -> None:
-        """Logs a `certificate_expires` event for each certificate that has expired or will soon."""
         for notice in itertools.chain(*self.notices().values()):
             self._report("certificate_expires", reason=notice)
 

@@ -15,9 +15,7 @@ from raftcache.ids import NODE_ADMIN
 
 @dataclass(slots=True, frozen=True)
 class AdminCaller:
-    """The client that makes one admin call. Every check asks the node's `Authorizer` anew, so it sees a revocation that
-    has happened during the call.
-    """
+    """A caller whose every check asks the node's `Authorizer` anew, and so sees a revocation during the call."""
 
     authorizer: Authorizer
     login: Login

@@ -154,7 +154,6 @@ async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) ->
 
 
 def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
-    """Returns the password hashes of the user `name`, or none if there is no such user."""
     return table.users[name].password_hashes if name in table.users else ()
 
 

@@ -187,9 +187,7 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
 
 
 def _labeled_elements(collection: Collection, lo: int, hi: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the elements of a collection at the positions `[lo, hi)`, each as a label and its content. The label is a
-    hash's field, a sorted set's score, a stream's id, and otherwise the position.
-    """
+    """Yields the elements of a collection at the positions `[lo, hi)`, labeled as in `ValuePreview.elements`."""
     for position, (first, *rest) in enumerate(elements_of(collection, lo, hi), lo):
         if collection.value_type is ValueType.ZSET:
             yield rest[0].removesuffix(b".0"), first

@@ -119,9 +119,7 @@ class LoadRecorder:
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
     def _rates(self, seconds: float) -> dict[str, float]:
-        """Returns the operations, errors, hits, misses, evictions and expirations per second, by name. They cover the
-        `seconds` since the previous call.
-        """
+        """Returns this node's rates per second, by name, over the `seconds` since the previous call."""
         counts = dict.fromkeys(_ACTIVITIES, 0)
         activity = self._node.env.activity.by_namespace
         # Reads of the cluster metadata are counted too, in a namespace that is not listed.
@@ -277,5 +275,4 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
 
 
 def _busiest_first(rates: Mapping[_Counted, float]) -> list[tuple[_Counted, float]]:
-    """Returns the (item, rate) pairs with the highest rate first, each rounded to one decimal."""
     return [(each, round(rate, 1)) for each, rate in sorted(rates.items(), key=lambda item: -item[1])]

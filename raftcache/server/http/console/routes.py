@@ -91,7 +91,6 @@ class WebConsole:
         return await handler(request)
 
     async def _show_file(self, path: str, request: web.Request) -> web.Response:
-        """Responds with the console's static file for `path`."""
         return web.Response(body=self._files[path], content_type=_FILES[path][1], charset="utf-8")
 
     async def _show_document(self, cached: "CachedDocument", request: web.Request) -> web.Response:
@@ -108,9 +107,7 @@ class WebConsole:
     async def _browse(
         self, read: Callable[[web.Request, str], Awaitable[Document | None]], request: web.Request
     ) -> web.Response:
-        """Serves a request of the key browser: calls `read(request, namespace)`, and responds with the result as JSON,
-        or with 404 if it is None.
-        """
+        """Serves a request of the key browser with the result of `read(request, namespace)`."""
         self._rules.require_key_browser(request)
         try:
             document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAMESPACE_NAME_BYTES_MAX + 1])
