@@ -25,7 +25,6 @@ class QuarantineGc:
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
-        self._path = path
         self._quarantined = quarantine.list_quarantined(disk, path)
 
     def notices(self) -> list[str]:

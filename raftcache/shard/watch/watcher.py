@@ -33,8 +33,6 @@ class WatchFilter:
     namespace: int = DEFAULT_NAMESPACE
     kinds: tuple[ChangeKind, ...] = ()
     """The kinds of change to report; empty means all but `ChangeKind.TOUCHED`."""
-    with_previous: bool = False
-    """Whether each event includes the key's previous entry."""
     all_namespaces: bool = False
     """Whether the filter covers all namespaces, including future ones."""
     within: PrefixSet | None = None

@@ -25,7 +25,6 @@ SERIALISED_AT_ONCE_BYTES: Final = RESPONSE_BYTES_DEFAULT // 2
 library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB.
 """
 _FIELD: Final = REPLY_BYTES_FIELD.decode()
-_NO_LIMIT: Final = 1 << 62
 
 
 def response_bytes_max(peer: Peer) -> int:

@@ -328,7 +328,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])
     if len(kinds) != len(set(create.kinds)):
         raise InvalidRequest("the kinds of events are put, delete, expired and evicted", metadata={"field": "kinds"})
-    return WatchFilter(lo, hi or None, namespace=namespace, kinds=kinds, with_previous=create.previous)
+    return WatchFilter(lo, hi or None, namespace=namespace, kinds=kinds)
 
 
 def _encode_fragment(events: WatchEvents, previous: bool) -> None:
