@@ -1,5 +1,4 @@
-"""Tracks the requests that the Redis server has in flight to shard leaders (attempts), and abandons those that will get
-no response.
+"""Tracks the Redis server's requests in flight (attempts), and abandons those that will get no response.
 
 An attempt that only waits at a live leader is left alone, however long it waits, because a second copy would make the
 leader's queue longer. An attempt is abandoned, and may then be sent again, in two cases:
@@ -35,9 +34,7 @@ class Attempt:
         self.owner = owner
         """The object that waits for the response: a slot request, or a write queue if the attempt opens its session."""
         self.sender: Sender | None = None
-        """The `Sender` that has sent `request` and will interpret its reply. It is None unless `owner` is a
-        `SlotRequest`.
-        """
+        """Interprets the reply to `request`, if `owner` is a `SlotRequest`."""
         self.shard = shard
         self.leader = leader
         """The shard's leader at the time when the attempt was sent, or None while no leader is known."""
@@ -70,9 +67,7 @@ class AttemptTracker:
         self._leaders.clear()
 
     def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Starts tracking an attempt of a request that was first sent `waited_ns` ago. The attempt's silence timeout is
-        half of `waited_ns`, but at least `SILENCE_TIMEOUT_NS`.
-        """
+        """Starts tracking an attempt of a request that was first sent `waited_ns` ago."""
         attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
         self._in_flight[attempt] = None
         if not self._checking:

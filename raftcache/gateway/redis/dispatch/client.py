@@ -88,9 +88,7 @@ class _SingleKeyRequest(SlotRequest):
 
 
 class RedisClient(ClientState):
-    """The server's side of one Redis client. It validates each command. Then it either queues the command in a
-    transaction, runs it on this node, or sends it to the leaders of its slots.
-    """
+    """Validates one client's commands, and queues each in a transaction, runs it here, or sends it to its slots."""
 
     def __init__(
         self,
@@ -125,9 +123,7 @@ class RedisClient(ClientState):
         self.checked_database = ""
         """The database for which `pinned` was last updated in this turn of the connection, or ""."""
         self._given_up_ns = 0
-        """Until this monotonic time, a command fails at once instead of waiting for a database that this node does not
-        know.
-        """
+        """Until this time, a command fails at once instead of waiting for an unknown database."""
         self._running_count = 0
         """The number of started commands that have no reply yet."""
         self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_requests_max // 2
@@ -338,9 +334,7 @@ class RedisClient(ClientState):
         return None
 
     def _on_begun(self, name: bytes, pending: PendingReply, error: object) -> None:
-        """Handles the outcome of starting the command `name`. If `error` is an exception, it becomes the reply; any
-        other value means success.
-        """
+        """Makes `error` the reply of the command `name`, if it is an exception."""
         if isinstance(error, (CommandError, RaftCacheError)):
             self.complete(pending, encode(on_rejected(self, name, error), self.protocol))
 
@@ -391,9 +385,7 @@ class RedisClient(ClientState):
         return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
 
     def _validate(self, command: RedisCommand[Any], arguments: list[bytes]) -> CommandCall:
-        """Checks a command's arguments, the user's rights and the node's load. Raises: `CommandError` or
-        `RaftCacheError` if the command is rejected.
-        """
+        """Checks a command's arguments, the user's rights and the load. Raises: `CommandError`, `RaftCacheError`."""
         gateway, limiter, on_accepted = self.env.gateway, self.env.limiter, command.on_accepted
         if command.rewrite is not None:
             arguments = command.parser.call(command.rewrite, arguments, self)

@@ -67,9 +67,7 @@ thousands of slots can wait for minutes.
 
 
 class Dispatcher(SenderContext):
-    """Routes and retries the `SlotRequest`s of all Redis connections of a node, and gives each write a sequence number
-    of a session. An attempt is one sending of a request. A write is in doubt if a failed attempt may have taken effect.
-    """
+    """Routes, numbers and retries the `SlotRequest`s of all Redis connections of a node."""
 
     def __init__(self, services: RedisServices, table: CommandTable, executor: CallExecutor) -> None:
         super().__init__(services, Tracker(services, table))
@@ -100,9 +98,7 @@ class Dispatcher(SenderContext):
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Sends new requests, retries whose delay is over, and queued writes. It is called once per event-loop
-        iteration. Work beyond its time budget waits for the next call.
-        """
+        """Sends the requests that are due, for as long as this event-loop iteration has time."""
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
         self._attempts.begin_turn()
@@ -241,9 +237,7 @@ class Dispatcher(SenderContext):
         self._begin_attempt(slot_request, slot_request.shard, request).sender = sender
 
     def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
-        """Queues `request` to be submitted to `shard`. Returns the attempt that tracks it, which is also stored in
-        `request.token`. `owner` is the `SlotRequest` or `WriteQueue` that waits for the reply.
-        """
+        """Queues `request` for `shard`, with its attempt as the token. `owner` waits for the reply."""
         attempt = self._attempts.begin(owner, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
         self._requests.append(request)
@@ -266,9 +260,7 @@ class Dispatcher(SenderContext):
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Passes each reply from a shard to the `Sender` of its request. The reply to opening a session goes to the
-        write queue that needs the session.
-        """
+        """Passes each reply to the `Sender` of its request, or to the write queue whose session it opens."""
         for reply in replies:
             attempt: Attempt = reply.token
             owner, sender = attempt.owner, attempt.sender

@@ -163,9 +163,7 @@ class MultiSlotRequest:
         self._count_part()
 
     def on_part_failed(self, part: _SlotPart, error: RaftCacheError) -> None:
-        """Stores `error` as the reply of each command of one slot. The commands share one encoded reply, so its memory
-        is counted once.
-        """
+        """Stores `error` as the reply of each command of one slot. They share its memory."""
         if self._is_divisible and isinstance(error, DatabaseKindChanged) and len(part.commands) <= IN_FLIGHT_MAX:
             self._repeat_by_key(part)
             return

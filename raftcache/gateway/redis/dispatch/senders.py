@@ -103,9 +103,7 @@ class FastPathSender(Sender):
 
 
 class _PutManySender(Sender):
-    """Sends plain puts, which have no option but a TTL, as one `PutMany`. They have the same TTL and namespace, and
-    consecutive sequence numbers.
-    """
+    """Sends plain puts with one TTL and namespace, and consecutive sequence numbers, as one `PutMany`."""
 
     def __init__(self) -> None:
         self._puts = PutMany([], [], 0, 0)
@@ -181,9 +179,7 @@ class GroupedPuts(_PutManySender):
 
 
 class MergedPuts(_PutManySender):
-    """Sends one client's consecutive plain puts, the `parts`, as one `PutMany`. They are retried together, which keeps
-    their order.
-    """
+    """Sends one client's consecutive plain puts, the `parts`. They are retried together, which keeps their order."""
 
     def __init__(self, parts: list[SlotRequest]) -> None:
         super().__init__()
@@ -338,9 +334,7 @@ def fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | 
 
 
 def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
-    """Returns the fast-path operation for one of several merged requests, or None if it has none. An invalid command
-    gets None too, so that the leader reports its error.
-    """
+    """Like `fast_path_operation`, but an invalid command gets None too, so that the leader reports its error."""
     try:
         return fast_path_operation(part, namespace)
     except CommandError:
@@ -359,9 +353,7 @@ def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) 
 
 
 def _fast_path_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
-    """Returns the encoded reply for a fast path's `result`. It also counts the keyspace hit or miss, and reports the
-    TTL of a key that was read to CLIENT TRACKING.
-    """
+    """Returns the encoded reply for a fast path's `result`, and reports its lookup to statistics and tracking."""
     fast_path, operation = request.fast_path, request.operation
     assert fast_path is not None, "the command has no fast path"
     assert operation is not None, "the request is not prepared"

@@ -53,9 +53,7 @@ class _MergedRequest(SlotRequest):
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Passes `error` to each merged request. If the error is a refusal that had no effect, the requests are instead
-        requeued.
-        """
+        """Passes `error` to each part, or requeues the parts after a refusal that had no effect."""
         if error.definite and not isinstance(error, DeadlineExpired):
             self.owner.requeue(self._parts, IN_FLIGHT_MAX if self.is_bulk else 1)
             return
@@ -149,9 +147,7 @@ class SlotQueues(RequestOwner):
 
 
 def _merged_bytes(request: SlotRequest) -> int:
-    """Returns the bytes of memory that a request's commands take. If it has too many commands to be merged, the result
-    exceeds `MERGED_BYTES_MAX`.
-    """
+    """Returns the memory of a request's commands, or more than `MERGED_BYTES_MAX` if it has too many to merge."""
     commands = request.commands
     if len(commands) == 1:
         return command_memory(commands[0])

@@ -243,9 +243,7 @@ class Sender:
 
 
 class SenderContext:
-    """The interface through which a `Sender` calls the `Dispatcher`. It is a base class and not a `Protocol`, because
-    compiled code calls the methods of a class directly.
-    """
+    """The interface through which a `Sender` calls the `Dispatcher`. Like `RequestOwner`, it is no `Protocol`."""
 
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         self.services = services
@@ -271,9 +269,7 @@ class SenderContext:
         raise NotImplementedError
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
-        """Queues `request` for submission to the node, and sets its token so that the reply goes to `sender`. `request`
-        carries the operation of `slot_request`.
-        """
+        """Queues `request` for submission to the node, and sets its token so that the reply goes to `sender`."""
         raise NotImplementedError
 
     def call_leader(self, slot_request: SlotRequest, call: LeaderCall) -> None:

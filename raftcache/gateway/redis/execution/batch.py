@@ -1,5 +1,4 @@
-"""Decides which leader calls commit together, and builds the operation that commits or confirms them. A leader call is
-a list of Redis commands on one slot that run atomically.
+"""Decides which leader calls commit together, and builds the operation that commits or confirms them.
 
 Rules of this file:
 - A batch takes the calls that wait when it begins. No timer holds it back, and no later call joins it: the time and the
@@ -126,9 +125,7 @@ class CallBatch:
         next(each for each in self.earlier if each.busy_keys is view.awaited_keys).held.append(run)
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
-        """Returns whether the batch should commit now, because it has reached its limit on memory, keys or time. It is
-        never full before its first call has finished, so every batch makes progress.
-        """
+        """Returns whether the batch has reached a limit. Its first call always runs, so that it makes progress."""
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
             or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
@@ -202,9 +199,7 @@ class CallBatch:
         return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
 
     def refusal_commit(self, refusal: RaftCacheError) -> OptimisticCommit:
-        """Fails the batch's only call with the error `refusal`. Returns a commit that changes no key, and only records
-        the error as the call's response.
-        """
+        """Returns a commit that changes no key, and records `refusal` as the response of the batch's only call."""
         text = error_text(refusal).encode("utf-8", "surrogateescape")
         self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
         self.finish_call()

@@ -1,5 +1,4 @@
-"""Runs leader calls at the leader of their slot, in batches. A leader call is a list of Redis commands on one slot that
-run atomically, under optimistic concurrency control.
+"""Runs leader calls at the leader of their slot, in batches, under optimistic concurrency control.
 
     calls that may write   queue of the slot ─► run as a batch ─┬─ a change ──► `OptimisticCommit` ─┬─► responses
                                                   ▲             └─ no change ─► `CheckUnchanged` ───┤
@@ -10,8 +9,8 @@ Rules of this file:
   runs while that one commits, but reads none of its keys. Safety rests on the commit alone.
 - A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict it joins the
   slot's queue, so that it ends although others keep changing its keys.
-- Writes outside the batch cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs
-  again.
+- In a *conflict*, another write changes a key that the batch has read. The batch then takes a `Latch`, which delays
+  such writes while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
 - A command may return a `DeferredReply`, as a script does.
@@ -69,9 +68,7 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
-"""A batch of leader calls fails after this many conflicts, so that the slot's next calls can run. In a conflict,
-another write changes a key that the batch has read.
-"""
+"""A batch of leader calls fails after this many conflicts, so that the slot's next calls can run."""
 BATCHES_PER_SLOT_MAX: Final = 16
 """The most batches of one slot in progress. A call then waits for at most about a sixteenth of a commit."""
 TURN_BYTES_MAX: Final = 4 << 20
@@ -79,17 +76,11 @@ TURN_BYTES_MAX: Final = 4 << 20
 checked only between iterations.
 """
 LATCH_NS: Final[int] = 1250 * NS_PER_MS
-"""The maximum duration of a latch, which delays other writes to a batch's keys while the batch reruns after a conflict.
-It covers the time for one log entry, a full batch and the default `redis.script_cpu_ms`.
-"""
+"""The maximum duration of a latch. It covers one log entry, a full batch and the default `redis.script_cpu_ms`."""
 
 
 class CallExecutor:
-    """Runs the leader calls for the shards that this node leads, and the long reads of its own clients.
-
-    A *batch* is a group of calls of one slot that commit together. A *conflict* occurs if another write changes a key
-    that the batch has read. The batch then runs again with a *latch*, which delays such writes.
-    """
+    """Runs the leader calls for the shards that this node leads, and the long reads of its own clients."""
 
     def __init__(
         self,
@@ -172,9 +163,7 @@ class CallExecutor:
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Receives the replies to the requests that batches have submitted, such as commits. Each of those batches
-        continues in the next event-loop iteration.
-        """
+        """Receives the replies to commits and reads. Their batches continue in the next event-loop iteration."""
         for reply in replies:
             batch: CallBatch = reply.token
             batch.reply = reply
@@ -190,9 +179,7 @@ class CallExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues the batch's commit or read, `operation`, for the local replica. The request gets the earliest deadline
-        and the oldest namespace epoch among the batch's calls.
-        """
+        """Queues the batch's commit or read, with the earliest deadline and oldest namespace epoch of its calls."""
         request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, latch=batch.latch)
         request.local_only = operation.writes() or batch.read_index is None
         for run in batch.calls():

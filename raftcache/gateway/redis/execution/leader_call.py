@@ -1,5 +1,4 @@
-"""Defines leader calls and their results. A leader call is a list of Redis commands on one slot, which the
-slot's leader runs atomically.
+"""Defines leader calls and their results.
 
 Nodes of different releases exchange them (`leader_codec.py`), and sessions store the results. So a new field needs
 a new RPC.
@@ -33,9 +32,7 @@ class LeaderCall:
     """
     commands: list[list[bytes]]
     sender: int
-    """A number that identifies the client's connection, so that the leader can let connections take turns at running
-    scripts.
-    """
+    """Identifies the client's connection, so that connections can take turns at running scripts."""
     user: U32 = 0
     """The id of the client's user. The scripts of different users run in different processes."""
     rights: bytes = b""
@@ -61,9 +58,7 @@ class LeaderResult:
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
     forbidden: str = ""
-    """If a script's command was denied, a description of the right that the user lacks. The client's node adds it to
-    the audit log.
-    """
+    """The right that a script's denied command has lacked, for the audit log of the client's node."""
     wait_hint: list[bytes] | None = None
     """Tells the client's node how to repeat a blocking read, such as XREAD, that has found nothing. It is empty or None
     for other commands.

@@ -1,5 +1,4 @@
-"""Limits on the memory and work of Redis commands, which apply to every command without code of its own. A leader call
-is a list of commands on one slot that the slot's leader runs atomically.
+"""Limits on the memory and work of Redis commands, which apply to every command without code of its own.
 
 - `RedisCommand.checked_keys` limits the arguments that one step handles (`STEP_ARGUMENTS_MAX`).
 - `CostMeter` counts the keys and bytes that the commands of a call read, write and return. Commands reach keys only

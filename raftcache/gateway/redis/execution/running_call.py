@@ -1,6 +1,4 @@
-"""The progress of one leader call through its commands. A leader call is a list of Redis commands on one slot that the
-slot's leader runs atomically.
-"""
+"""The progress of one leader call through its commands."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -28,8 +26,7 @@ CALL_OVERHEAD_BYTES: Final = 2048
 class RunningCall:
     """One leader call, from its arrival to `respond`. Its memory counts as in flight during that time.
 
-    A *run* is one execution of its commands, and a call may need several runs. A *batch* is a group of calls on one
-    slot whose changes are committed together.
+    A *run* is one execution of its commands, and a call may need several runs.
     """
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
@@ -49,9 +46,7 @@ class RunningCall:
         self.failure: RaftCacheError | None = None
         """The error of a command that finished asynchronously, or None. It fails the whole call."""
         self.response = b""
-        """The encoded result of the last run. It is valid only once the batch's writes are committed, or its reads
-        confirmed.
-        """
+        """The encoded result of the last run. It is valid only once the batch is committed or confirmed."""
         self.restarts = 0
         """How many runs have ended at a page that was not cached."""
         self._unrequested_keys: Iterator[bytes] | None = None
@@ -137,9 +132,7 @@ class RunningCall:
         self.replies.append(data)
 
     def end(self, view: SlotView) -> None:
-        """Finishes a run after its last command. It merges the changes of `view` into the batch, and encodes
-        `response`.
-        """
+        """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
         view.merge()
         ttl_ms = min(view.ttl_ms, 0xFFFF_FFFF)
         self.response = LEADER_RESULT.encode(
@@ -175,7 +168,5 @@ def _keys_of(table: CommandTable, call: LeaderCall) -> Iterator[bytes]:
 
 
 def _is_absent_version(version: bytes) -> bool:
-    """Returns whether a version tag from WATCH stands for an absent key. Such a tag is a revision, encoded as a RESP
-    integer.
-    """
+    """Returns whether a version tag from WATCH is that of an absent key: a revision as a RESP integer."""
     return version.startswith(b":")

@@ -1,5 +1,4 @@
-"""The keys of one slot as Redis commands see them, in three layers. A leader call is a list of commands that run
-atomically, and a batch is a series of calls that commit together.
+"""The keys of one slot as Redis commands see them, in three layers.
 
     `SlotView`       the writes of the call that is running
     `BatchView`      the writes of the batch's earlier calls, and the keys that they have read
@@ -105,9 +104,7 @@ def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
 
 
 class BatchView:
-    """The keys of one slot and namespace, with the changes that a batch of leader calls has made so far. The changes
-    stay in memory; `seen` and `changes` describe their net effect for the Raft log.
-    """
+    """The keys of one slot with a batch's changes so far. `seen` and `changes` describe their net effect."""
 
     def __init__(self, reader: ReplicaReader, calls: list[LeaderCall]) -> None:
         self.reader = reader
@@ -198,10 +195,7 @@ class BatchView:
 
 
 class SlotView:
-    """The keys of one slot as one leader call sees them.
-
-    The call belongs to a *batch* of calls that are committed together. It sees the batch's state plus its own writes,
-    which stay private until `merge`. "The commands" below are the Redis commands of this call.
+    """The keys of one slot as one leader call sees them. Its own writes stay private until `merge`.
 
     Every method that looks at a key may raise a `RaftCacheError` if the call exceeds a limit on keys or memory, or if
     this node no longer serves the slot. The error must end the call without effect.
@@ -226,9 +220,7 @@ class SlotView:
         self.ttl_ms = 0
         """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
-        """Describes the missing right if a command in a script was denied (the last one, if several), and is otherwise
-        "".
-        """
+        """The right that the last denied command of a script has lacked, if any."""
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
@@ -236,18 +228,14 @@ class SlotView:
         data, even if the command only overwrote an element.
         """
         self.wait_hint: list[bytes] = []
-        """Tells the client's node how to retry a blocking read, such as XREAD, that has found nothing.
-        `LeaderResult.wait_hint` describes the format.
-        """
+        """See `LeaderResult.wait_hint`."""
         self.may_suspend = False
         """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`cold_calls`)."""
         self.is_suspended = False
         """Whether the running command waits for the disk, so that its next step would achieve nothing."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
-        """The keys that this call has read from the shard, except those that its batch had read already. None stands
-        for an absent key.
-        """
+        """What this call adds to `BatchView.stored`."""
         self._before: dict[bytes, ViewEntry | None] = {}
         """The keys that the commands have looked at, as they were when the commands began."""
         self._changed: dict[bytes, ViewEntry | None] = {}
@@ -287,9 +275,7 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns this call's private version of the collection under `key`. `changed` is the version to start from if
-        an earlier call of the batch has changed the collection. If it is None, the stored collection is used.
-        """
+        """Returns this call's private version of a collection, from the batch's `changed` one or the stored one."""
         if changed is not None:
             earlier = changed.pager.source
             assert isinstance(earlier, CollectionPages), type(earlier)
@@ -450,9 +436,7 @@ class SlotView:
         return expiry
 
     def _write(self, key: bytes, item: ViewEntry) -> None:
-        """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest` for an unstorable
-        key.
-        """
+        """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest`."""
         check_key(key, self.limits)
         self._count_key(key)
         self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))

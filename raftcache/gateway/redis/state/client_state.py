@@ -78,9 +78,7 @@ class BlockingCommand:
 
 
 class ClientState:
-    """The state of one Redis connection, such as its selected database, its subscriptions and its unwritten replies.
-    The subclass `RedisClient` runs commands.
-    """
+    """The state of one Redis connection. The subclass `RedisClient` runs commands."""
 
     def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
         self.env: RedisEnv = env
@@ -183,9 +181,7 @@ class ClientState:
             self.push(data)
 
     def release_withheld(self) -> None:
-        """Sends the next few Pub/Sub messages that were withheld while the client's rights were unknown. It drops those
-        that the client may not receive. The rights must be known by now.
-        """
+        """Sends the next few of `withheld`, as far as the client's rights allow. Those must be known by now."""
         for _ in range(min(len(self.withheld), RELEASED_AT_ONCE_MAX)):
             namespace, name, data = self.withheld.popleft()
             self.charge(-len(data))

@@ -63,9 +63,7 @@ class MultiState:
             raise CommandError("ERR Command not allowed inside a transaction")
 
     def why_not_atomic(self, *, with_watched: bool) -> str:
-        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
-        the slot of the watched keys counts too.
-        """
+        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can."""
         slots = self.sizes.slots()
         if with_watched and self.watched:
             slots.add(self.watched_slot)
