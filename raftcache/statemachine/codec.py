@@ -231,7 +231,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
             else:
                 later_tokens = data[at : at + key_bytes] if flags & _RUN else b""
                 at += len(later_tokens)
-                operation = decode_operation(data[at : at + value_bytes])
+                operation = _decode_between(data, lo=at, hi=at + value_bytes)
                 if key_bytes != len(later_tokens) or tag != TAG_BY_OPERATION[type(operation)] or not operation.writes():
                     raise MalformedBytes(
                         f"the {type(operation).__name__} at {at} is a read, or does not match its head"
@@ -311,10 +311,16 @@ def encode_operation(operation: Operation) -> bytes:
 
 def decode_operation(data: bytes) -> Operation:
     """Decodes one forwarded operation that `encode_operation` wrote. Raises: `MalformedBytes`."""
-    if len(data) < _SIMPLE_PUT_BYTES or data[0]:
-        return _OPERATION.decode(data)
-    namespace, ttl_ms, key_bytes, value_bytes = _SIMPLE_PUT.unpack_from(data)
-    value_at: int = _SIMPLE_PUT_BYTES + key_bytes
-    if value_at + value_bytes != len(data):
-        raise MalformedBytes(f"a put has {len(data)} bytes, and ends at {value_at + value_bytes}")
-    return Put(data[_SIMPLE_PUT_BYTES:value_at], data[value_at:], ttl_ms=ttl_ms, namespace=namespace)
+    return _decode_between(data, lo=0, hi=len(data))
+
+
+def _decode_between(data: bytes, *, lo: int, hi: int) -> Operation:
+    """Decodes the operation in `data[lo:hi]`, and copies its values only once."""
+    key_at: int = lo + _SIMPLE_PUT_BYTES
+    if hi < key_at or data[lo]:
+        return _OPERATION.decode(memoryview(data)[lo:hi] if lo else data)
+    namespace, ttl_ms, key_bytes, value_bytes = _SIMPLE_PUT.unpack_from(data, lo)
+    value_at: int = key_at + key_bytes
+    if value_at + value_bytes != hi:
+        raise MalformedBytes(f"a put has {hi - lo} bytes, and ends at {value_at + value_bytes - lo}")
+    return Put(data[key_at:value_at], data[value_at:hi], ttl_ms=ttl_ms, namespace=namespace)

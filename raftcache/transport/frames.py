@@ -184,7 +184,7 @@ class FrameParser:
         if self._position == len(self._data) and len(self._chunks) == 1:
             self._data = self._chunks[0]
         else:
-            self._data = b"".join([self._data[self._position :], *self._chunks])
+            self._data = b"".join([memoryview(self._data)[self._position :], *self._chunks])
         self._position = 0
         self._chunks.clear()
 

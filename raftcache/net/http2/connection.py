@@ -147,7 +147,7 @@ class Http2Connection:
 
     # --- The interface for the layer above ----------------------------------------------------------------------------
 
-    def receive(self, data: bytes, now_ns: int) -> list[Http2Event]:
+    def receive(self, received: bytes | memoryview, now_ns: int) -> list[Http2Event]:
         """Parses received bytes, and returns the events that they cause. A peer's protocol violation becomes an event
         too, not an exception.
 
@@ -158,8 +158,7 @@ class Http2Connection:
         if self._ended:
             return events
         self._events, self._now_ns = events, now_ns
-        if self._partial_frame:
-            data = self._partial_frame + data
+        data = b"".join([self._partial_frame, received]) if self._partial_frame else bytes(received)
         position = 0
         try:
             if self._preface_due:

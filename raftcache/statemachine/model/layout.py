@@ -120,6 +120,13 @@ def seal(record_key: bytes, body: bytes) -> bytes:
     return body + digest_of(record_key, body)
 
 
+def seal_large(record_key: bytes, *, head: bytes, value: bytes) -> bytes:
+    """Returns `seal(record_key, head + value)`, but copies `value` only once."""
+    digest = xxh3_64(record_key + head, len(record_key))
+    digest.update(value)
+    return b"".join([head, value, digest.digest()])
+
+
 def unseal(record_key: bytes, record: bytes) -> bytes:
     """Verifies a record's checksum, and returns its body. Raises: `Corruption` if the checksum does not match."""
     body = record[:-HASH_BYTES]

@@ -65,6 +65,7 @@ from raftcache.statemachine.model.layout import (
     long_key_of,
     namespace_of,
     seal,
+    seal_large,
     slot_of_record,
 )
 from raftcache.statemachine.model.lease_records import (
@@ -515,11 +516,11 @@ class KeyTable:
                 else:
                     created, writes = _unpack_old_head(old)
                     head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
-                body = head + after_head + value if flags else head + value
-                if len(body) < LARGE_RECORD_BYTES:
+                if len(value) < LARGE_RECORD_BYTES:
+                    body = head + after_head + value if flags else head + value
                     record = body + _digest(record_key + body, len(record_key))
                 else:
-                    record = seal(record_key, body)
+                    record = seal_large(record_key, head=head + after_head, value=value)
                 self._replace(ChangeKind.PUT, namespace, stored, record_key, slot, old, record)
             if not together:
                 if self.work_bytes >= pause_at or self.pending_work is not None:

@@ -239,7 +239,7 @@ class GrpcConnection(asyncio.Protocol):
                 budget.defer(self._parse_deferred, host_of(self.address) if self._anonymous else "")
                 break
             end = at + (ANONYMOUS_SLICE_BYTES if self._anonymous else SLICE_BYTES)
-            self._on_events(self.http2.receive(data[at:end], self.now_ns))
+            self._on_events(self.http2.receive(memoryview(data)[at:end] if at else data[:end], self.now_ns))
             at = end
         self.flush()
 
