@@ -187,9 +187,12 @@ class PendingRequests:
                 sink.deliver(replies)
             except Exception as error:  # noqa: BLE001 - the supervisor of sinks: what a caller sent must end no node
                 self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
+        # A sink may have submitted again and been refused at once. Delivering that now might never end.
+        self.flush_soon()
+
+    def flush_soon(self) -> None:
+        """Schedules a turn if any replies are queued."""
         if self._outbox:
-            # A sink has submitted again and was refused at once. Deliver that in the next turn, or this one might never
-            # end.
             self._schedule_turn()
 
 
