@@ -379,9 +379,7 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
-        """Recounts the bytes of entries that wait to be applied, in the `touched` replicas and those that are queued
-        for later.
-        """
+        """Recounts `_unapplied_bytes` over the `touched` replicas and those that are queued for later."""
         self._unapplied_bytes = 0
         for replica in touched.values():
             self._unapplied_bytes += replica.unapplied_bytes
@@ -393,9 +391,7 @@ class Engine:
                 self._unapplied_bytes += replica.unapplied_bytes
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
-        """Proposes one replica's queued writes, requests a read index for its queued reads, and sends its Raft
-        messages. Returns its `Ready`, if any, which the log writer also gets.
-        """
+        """Does steps 1 and 2 of a turn for one replica. Returns its `Ready`, which the log writer also gets."""
         ready: Ready | None = None
         if not self.registry.is_running(replica):
             return None
@@ -695,7 +691,6 @@ class Engine:
                 self.lifecycle.on_error(replica, error)
 
     def _connect_to_peers(self) -> None:
-        """Makes sure that this node has or dials a connection to every other node in the cluster metadata."""
         self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
 
     def _forget_dropped_namespaces(self) -> None:

@@ -114,22 +114,15 @@ class RaftConfig:
 
     @property
     def vote_embargo_ns(self) -> int:
-        """The time in nanoseconds for which a voter refuses to vote after it has heard from a leader (thesis
-        §4.2.3).
-        """
+        """The time for which a voter refuses to vote after it has heard from a leader (thesis §4.2.3)."""
         return max(self.settings.election_timeout_ns, VOTE_EMBARGO_NS_MIN)
 
     @property
     def lease_ns(self) -> int:
-        """The duration of a leader's lease in nanoseconds. It is the election timeout or `VOTE_EMBARGO_NS_MIN`,
-        whichever is shorter, minus a margin for clock drift.
-        """
+        """The duration of a leader's lease, which leaves a margin for clock drift."""
         return min(self.settings.election_timeout_ns, VOTE_EMBARGO_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
 
     def __post_init__(self) -> None:
-        """Asserts that the replica id and all limits are positive, and that heartbeats are more frequent than the
-        election timeout.
-        """
         settings = self.settings
         assert self.replica > 0, self.replica
         assert 0 < settings.heartbeat_ticks < settings.election_timeout_ticks, (
@@ -534,9 +527,7 @@ class Raft:
         return self._append_own(EntryKind.COMMANDS, data)
 
     def propose_blank(self) -> None:
-        """Appends a no-op entry if this replica leads and no leader transfer is in progress. Otherwise it does
-        nothing.
-        """
+        """Appends a no-op entry if this replica leads and no leader transfer is in progress."""
         if self.role is RaftRole.LEADER and self.lead_transferee == NO_REPLICA:
             self._append_own(EntryKind.EMPTY, b"")
 
@@ -972,7 +963,6 @@ class Raft:
         self._drop_reads()
 
     def _draw_timeout(self) -> None:
-        """Draws a new randomized election timeout."""
         # Raft §5.2: randomised, so that split votes are rare and resolved soon. It counts from the end of the vote
         # embargo: all timeouts that ran out earlier would start their campaigns together.
         settings = self.config.settings
@@ -980,9 +970,7 @@ class Raft:
         self.randomized_timeout_ticks = self._random.randint(earliest, earliest + settings.election_timeout_ticks - 1)
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
-        """Makes this replica a follower of `leader` (0 if unknown) in `term`. It resets the timers, and drops pending
-        reads and any state of a leader or candidate.
-        """
+        """Makes this replica a follower of `leader` (0 if unknown) in `term`."""
         self._reset(term)
         self.role = RaftRole.FOLLOWER
         self.leader = leader
@@ -1010,9 +998,7 @@ class Raft:
         self._request_votes(term=self.term, pre=False, transfer=transfer)
 
     def _become_leader(self) -> None:
-        """Makes a candidate that has won its election the leader. It starts to probe the followers' logs, and appends
-        the no-op entry with which each term begins (Raft §8).
-        """
+        """Takes over after a won election, and starts to probe the followers' logs."""
         assert self.role is RaftRole.CANDIDATE, f"a {self.role.name} cannot become leader"
         assert self.vote == self.id, f"leader of term {self.term} voted for {self.vote}"
         self._reset(self.term)
@@ -1026,10 +1012,7 @@ class Raft:
     # --- elections --------------------------------------------------------------------------------------------------
 
     def _tick_follower(self) -> None:
-        """Advances the election timer of a replica that does not lead, and campaigns if it has run out. It also drops
-        reads to which the leader has not responded in time, and repeats the request for a snapshot if the state machine
-        is lost.
-        """
+        """Advances the timers of a replica that does not lead."""
         self._election_elapsed += 1
         if self._forwarded:
             # The request or its response may be lost. Drop the reads after an election timeout; the caller retries
@@ -1092,9 +1075,7 @@ class Raft:
         )
 
     def _on_vote_reply(self, message: VoteReply) -> None:
-        """Counts a voter's response toward the running election or pre-vote. It ignores responses that belong to an
-        earlier campaign.
-        """
+        """Counts a voter's response, unless it belongs to an earlier campaign."""
         if self.role is RaftRole.PRE_CANDIDATE:
             # A granted pre-vote carries the term that was asked about. One from an earlier pre-vote has a lower term.
             if not message.pre or (message.granted and message.term != self.term + 1):
@@ -1104,9 +1085,7 @@ class Raft:
         self._record_vote(message.from_, granted=message.granted)
 
     def _record_vote(self, voter: ReplicaId, *, granted: bool) -> None:
-        """Counts one vote or pre-vote. If that decides the campaign, the replica becomes candidate, leader or
-        follower.
-        """
+        """Counts one vote or pre-vote, and changes the role if that decides the campaign."""
         # The first response counts: a voter does not change its mind, and a duplicate does not count twice.
         self._votes.setdefault(voter, granted)
         result = joint_vote(self.configuration.voters, self.configuration.voters_outgoing, self._votes)
@@ -1122,9 +1101,7 @@ class Raft:
     # --- leader: time -----------------------------------------------------------------------------------------------
 
     def _tick_leader(self) -> None:
-        """Advances a leader's timers by one tick. It sends heartbeats when they are due, gives up a leader transfer
-        that has taken an election timeout, and steps down if no majority has responded for that long.
-        """
+        """Advances the timers of heartbeats, of a leader transfer, and of the quorum check."""
         self._heartbeat_elapsed += 1
         self._election_elapsed += 1
         if self.lead_transferee != NO_REPLICA:
@@ -1176,9 +1153,7 @@ class Raft:
             )
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        """Handles a leader's heartbeat on a follower: resets the election timer, advances the commit index, and
-        responds without waiting for the disk.
-        """
+        """Follows the sender, advances the commit index, and responds."""
         self._follow(message.from_)
         self.behind_compaction = message.needs_snapshot
         commit = message.commit
@@ -1204,9 +1179,7 @@ class Raft:
         return self.vote_floor is None or self.log.term(commit) == self.term
 
     def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
-        """Handles a follower's response to a heartbeat on the leader: marks the follower as active, resumes replication
-        to it if it lags, and releases the linearizable reads that a majority has now confirmed.
-        """
+        """Resumes replication to a follower that lags, and releases the reads that a majority has now confirmed."""
         progress = self.progress.get(message.from_)
         if progress is None:
             return
@@ -1230,9 +1203,7 @@ class Raft:
     # --- leader: replication ----------------------------------------------------------------------------------------
 
     def _check_may_propose(self) -> None:
-        """Raises `NotLeader` if this replica does not lead, and `Unavailable` if it is transferring its leadership. In
-        both cases it must not append an entry.
-        """
+        """Raises `NotLeader` if this replica does not lead, and `Unavailable` during a leader transfer."""
         if self.role is not RaftRole.LEADER:
             raise self._not_leader()
         if self.lead_transferee != NO_REPLICA:
@@ -1240,7 +1211,6 @@ class Raft:
             raise Unavailable(f"leadership is being transferred to replica {self.lead_transferee}")
 
     def _not_leader(self) -> NotLeader:
-        """Returns the `NotLeader` error with which this replica refuses a call. It names the leader if one is known."""
         return NotLeader(
             f"replica {self.id} is {self.role.name.lower()} in term {self.term}; leader: {self.leader or 'unknown'}",
             metadata={"leader": str(self.leader)} if self.leader else None,
@@ -1338,9 +1308,7 @@ class Raft:
         return True
 
     def _on_append_reply(self, message: AppendEntriesReply) -> None:
-        """Handles a follower's response to AppendEntries on the leader. An acknowledgement advances its match index and
-        perhaps the commit index; a rejection moves its next index back.
-        """
+        """Advances the follower's match index and perhaps the commit index, unless it has rejected the append."""
         peer = message.from_
         progress = self.progress.get(peer)
         if progress is None or peer == self.id:
@@ -1396,9 +1364,7 @@ class Raft:
             self._on_leader_commit()
 
     def _on_leader_commit(self) -> None:
-        """Does what follows when the leader's commit index has advanced: releases the budget of uncommitted bytes,
-        leaves a committed joint configuration, or steps down if the leader was removed.
-        """
+        """Releases the budget of the committed entries, and continues a membership change among them."""
         commit = self.log.commit
         if self.config.push_commits:
             self._replicate_due = True
@@ -1422,9 +1388,7 @@ class Raft:
     # --- follower: replication --------------------------------------------------------------------------------------
 
     def _follow(self, leader: ReplicaId) -> None:
-        """Records that `leader` leads the current term, because a message came from it: becomes its follower and resets
-        the election timer.
-        """
+        """Records that a message came from `leader`, which leads the current term."""
         # Raft §5.2, Election Safety: at most one leader per term.
         assert self.role is not RaftRole.LEADER, f"two leaders in term {self.term}: {self.id} and {leader}"
         assert self.leader in (NO_REPLICA, leader), f"two leaders in term {self.term}: {self.leader} and {leader}"
@@ -1436,10 +1400,7 @@ class Raft:
         self._leader_contact_ns = self._now_ns
 
     def _on_append(self, message: AppendEntries) -> None:
-        """Handles AppendEntries on a follower (Raft §5.3). It rejects the message, with a hint where the logs may
-        agree, if the previous entry does not match. Otherwise it appends the new entries, advances the commit index,
-        and acknowledges once they are durable.
-        """
+        """Appends and acknowledges a leader's entries if the previous one matches, or rejects them (Raft §5.3)."""
         self._follow(message.from_)
         log = self.log
         previous, entries = message.previous_index, message.entries
@@ -1574,19 +1535,14 @@ class Raft:
         return joint_index(incoming, outgoing)
 
     def _release_read(self, origin: ReplicaId, context: int, index: Index) -> None:
-        """Delivers the read index of a confirmed read: to the next `Ready` if the read is local (`origin` 0), else to
-        the follower that asked.
-        """
+        """Delivers a confirmed read index to the follower `origin`, or to the next `Ready` if that is 0."""
         if origin == NO_REPLICA:
             self._output.read_states.append(ReadState(context, index))
         else:
             self._output.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
 
     def _on_read_index_request(self, message: ReadIndexRequest) -> None:
-        """Handles a follower's request for a read index. The leader responds at once if the two replicas are a quorum,
-        and otherwise after its next round of heartbeats. The request is dropped if this replica does not lead or too
-        many reads are waiting.
-        """
+        """Responds at once if the two replicas are a quorum, and otherwise after the next round of heartbeats."""
         # Thesis §6.4, with the request in place of a response to a heartbeat: both replicas were in this term after the
         # follower's reads arrived, so no later leader had completed a write by then. The request proves that for no
         # other read, and promises no vote embargo, so `read_position` stays as it is.
@@ -1603,10 +1559,7 @@ class Raft:
         return joint_vote(self.configuration.voters, self.configuration.voters_outgoing, both) is VoteResult.WON
 
     def _on_read_index_reply(self, message: ReadIndexReply) -> None:
-        """Handles the leader's response to this follower's ReadIndex request: the next `Ready` reports the read index
-        for all linearizable reads that shared the request. The follower commits up to that index if it can, so that
-        the reads need not wait for a heartbeat.
-        """
+        """Reports the read index, and commits up to it if possible, so that the reads wait for no heartbeat."""
         self._forwarded.highest_index = max(self.leader_commit, message.index)
         # Raft §5.3, Log Matching: only an entry of the leader's term proves that the logs agree up to there. Without
         # one, the append that brings the entry commits it.
@@ -1635,9 +1588,7 @@ class Raft:
             )
 
     def _adopt_latest_configuration(self) -> None:
-        """Puts the newest membership configuration in the log into force, whether or not it is committed (thesis
-        §4.1).
-        """
+        """Puts the newest configuration in the log into force, whether or not it is committed (thesis §4.1)."""
         self.configuration_index, self.configuration = self._configurations[-1]
 
     def _forget_old_configurations(self) -> None:
@@ -1668,10 +1619,7 @@ class Raft:
             self._output.messages.append(TimeoutNow(self.lead_transferee, self.id, self.term))
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
-        """Starts an election at once, without a pre-vote, because the leader is transferring its leadership to this
-        replica (thesis §3.10). A replica without a state machine tells the leader so instead, which ends the
-        transfer.
-        """
+        """Starts an election without a pre-vote, because the leader is handing over (thesis §3.10)."""
         self._follow(message.from_)
         if self.promotable():
             # Even during a campaign: a transfer campaign passes the vote embargo, and an ordinary one does not.

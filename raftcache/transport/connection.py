@@ -199,7 +199,6 @@ class PeerConnection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._continue)
 
     def _writable(self) -> bool:
-        """Returns whether the outbox may be written now."""
         return self.established and not self.paused and not self.ended
 
     def _continue(self) -> None:
@@ -208,7 +207,6 @@ class PeerConnection(asyncio.Protocol):
         self.write_pending()
 
     def _write(self, data: bytearray) -> None:
-        """Writes `data` to the socket, and counts it in the peer's traffic statistics."""
         assert self._transport is not None
         self.traffic.writes += 1
         self.traffic.bytes_sent += len(data)
@@ -223,7 +221,6 @@ class PeerConnection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Undoes `pause_reading`, so that the peer's bytes are read from the socket again."""
         if self._reading_paused and self._transport is not None and not self.ended:
             self._reading_paused = False
             if not self._deferred:
@@ -231,7 +228,6 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def reading_paused(self) -> bool:
-        """Whether `pause_reading` has stopped reading from the socket, to slow the peer down."""
         return self._reading_paused
 
     def close(self) -> None:

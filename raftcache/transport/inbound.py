@@ -116,11 +116,9 @@ class PeerListener:
         return bound[0], bound[1]
 
     def _accept(self) -> PeerConnection:
-        """Returns the asyncio protocol for a connection that a peer has just dialed."""
         return InboundConnection(self, self._local, self._snapshots).connection
 
     def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
-        """Counts and logs a connection from `address` whose TLS handshake was refused."""
         self.refusals += 1
         self._local.report("peer_refused", peer=0, address=address, certificate=certificate, error=reason)
 
@@ -184,9 +182,7 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """If the new connection is a link, registers it, closes the same peer's older link, and tells the
-        `PeerHandler`.
-        """
+        """Registers a new link in place of the same peer's older one."""
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
             self._local.record_peer(hello.identity)
@@ -367,9 +363,7 @@ class InboundConnection:
             self._listener.on_handshake_done(self, hello)
 
     def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
-        """Handles the last frame of the handshake, which must be DURABLE: the peer's durable disk position. By sending
-        it, the peer confirms that its data directory is not a stale copy.
-        """
+        """Handles the last frame of the handshake, by which the peer confirms that it is no stale copy."""
         if frame_type is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
         self._unconfirmed_hello = None
@@ -404,16 +398,13 @@ class InboundConnection:
             self._local.handler.on_request(node, rpc_number, body, partial(self._on_served, request_id))
 
     def _on_served(self, request_id: int, outcome: bytes | RaftCacheError) -> None:
-        """Sends the response to the peer's RPC `request_id`, or its error, once this node has served the request."""
         if isinstance(outcome, RaftCacheError):
             self._respond(request_id, ResponseStatus.ERROR, encode_error(outcome))
         else:
             self._respond(request_id, ResponseStatus.OK, outcome)
 
     def _respond(self, request_id: int, status: ResponseStatus, payload: bytes) -> None:
-        """Queues the response to a request, in several frames if it is larger than one. A response that exceeds the
-        limits is replaced by the status `TOO_LARGE`.
-        """
+        """Queues a response in as many frames as it needs, or `TOO_LARGE` if it exceeds the limits."""
         if self.connection.ended:
             return
         self._requests_in_flight -= 1

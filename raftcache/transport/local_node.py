@@ -275,7 +275,6 @@ class LocalNode:
         self.budget = SharedBudget(self.clock, self._call_soon)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
-        """Runs `function` in the next iteration of the running event loop."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         self._loop.call_soon(function)

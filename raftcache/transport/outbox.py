@@ -179,7 +179,6 @@ class Outbox:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def is_empty(self) -> bool:
-        """Returns whether no message or frame waits to be sent."""
         return not (
             self._heartbeats
             or self._bulk
@@ -213,9 +212,7 @@ class Outbox:
         return writer.finish()
 
     def _take_urgent(self, writer: FrameWriter) -> None:
-        """Moves all heartbeats and other urgent messages into `writer`. If everything is small, the Appends join them
-        in the same frame, so a flush usually writes one frame.
-        """
+        """Moves all urgent messages into `writer`. If everything is small, the Appends share their frame."""
         urgent = self._all_urgent()
         self._heartbeats.clear()
         self._heartbeat_replies.clear()
@@ -239,7 +236,6 @@ class Outbox:
             lo = hi
 
     def _all_urgent(self) -> list[bytes]:
-        """Returns the queued heartbeats, heartbeat replies and other urgent messages, in this order."""
         if self._heartbeats or self._heartbeat_replies:
             return [*self._heartbeats.values(), *self._heartbeat_replies.values(), *self._urgent]
         return self._urgent

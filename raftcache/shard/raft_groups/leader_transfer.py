@@ -265,9 +265,6 @@ class LeaderTransfers:
             return
 
     def _may_transfer_to_preferred(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Returns whether `replica` has led for `LEAD_NS_MIN`, the preferred replica is caught up, and no membership
-        change or transfer is in progress.
-        """
         if not replica.is_leader or shard.change is not None or not shard.replicas or self.is_sending(replica):
             return False
         preferred = shard.replicas[0].replica
@@ -376,9 +373,7 @@ class LeaderTransfers:
             )
 
     def _stays_in_group(self, replica: Replica, peer: ReplicaId) -> bool:
-        """Returns whether the cluster metadata keeps `peer` in `replica`'s group. A replica that is to be removed
-        should not lead, because that would keep it from being removed.
-        """
+        """Returns whether the metadata keeps `peer` in the group. As leader, it could not be removed."""
         shard = self._registry.metadata.shards.get(replica.shard)
         if shard is None:
             return True
@@ -395,9 +390,7 @@ class LeaderTransfers:
         others: list[tuple[NodeId, ReplicaId]],
         response: PeerHealth | RaftCacheError,
     ) -> None:
-        """Transfers the leadership to `peer` if `response` shows that its node is fitter to lead than this one.
-        Otherwise it asks the next of `others`.
-        """
+        """Transfers the leadership to `peer` if its node is fitter to lead, or else asks the next of `others`."""
         if (
             not self._registry.is_running(replica)
             or not replica.is_leader

@@ -212,15 +212,12 @@ class LogWriter:
         self._maybe_preallocate()
 
     def _maybe_preallocate(self) -> None:
-        """Starts to create the log's next segment file in a thread, unless it exists or is being created."""
         if self.wal.wants_spare and not self._preallocating:
             self._preallocating = True
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Clears `full_reason`, so that the next batch tests whether the log has space again. It first writes the
-        queued compactions, which are small and release space.
-        """
+        """Writes the queued compactions, which release space, and lets the next batch try the log again."""
         side, self._compactions = self._compactions, {}
         try:
             self.wal.write([*side.values()], use_reserve=True)
@@ -268,9 +265,7 @@ class LogWriter:
         return True
 
     def _write_what_fits(self, batch: list[ReplicaReady]) -> tuple[list[ReplicaReady], bool]:
-        """Writes the part of `batch` that a full log still accepts, and holds the rest back. Returns the accepted part,
-        and whether anything was written.
-        """
+        """Returns the part of `batch` that a full log has accepted, and whether anything was written."""
         passing = self._hold_back(batch, self.wal.free_bytes)
         try:
             return passing, self._write([], passing)
@@ -358,20 +353,15 @@ class LogWriter:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 
     def _relocate_oldest(self) -> None:
-        """Moves some live entries from the oldest segment to the end of the WAL, so that the segment can be deleted. It
-        does so only if the WAL is large and mostly obsolete. With `saves_space`, the WAL need not be large.
-        """
         if not self._closed:
             self.wal.relocate_oldest(eagerly=self.saves_space)
 
     def _preallocate(self) -> None:
-        """Creates the file for the log's next segment, which blocks. A full disk is ignored here."""
         # The next write reports that the disk is full.
         with contextlib.suppress(StorageFull):
             self.wal.preallocate()
 
     def _report_write(self, group: list[ReplicaReady]) -> None:
-        """Reports the numbers of entries, commands and bytes in a written batch to the metrics."""
         entries = commands = size = 0
         for replica, ready in group:
             entries += len(ready.entries)

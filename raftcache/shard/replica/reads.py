@@ -139,7 +139,6 @@ class PendingReads:
         )
 
     def _is_behind(self) -> bool:
-        """Returns whether more than `FOLLOWER_LAG_ENTRIES_MAX` entries are known to be committed and not applied."""
         raft = self._raft
         return max(raft.commit, raft.leader_commit) - raft.applied > FOLLOWER_LAG_ENTRIES_MAX
 
@@ -191,9 +190,7 @@ class PendingReads:
                 self._pending.refuse(request, lost, self._shard)
 
     def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
-        """Lets the reads of confirmed rounds wait until their read index is applied. A follower that lags redirects
-        them to the leader instead.
-        """
+        """Lets the reads wait until their read index is applied. A follower that lags redirects them instead."""
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
@@ -370,9 +367,7 @@ class PendingReads:
         return isinstance(result, GetResult) and result.entry is None
 
     def _refuse_unknown(self, request: Request) -> None:
-        """Refuses a stale read because the replica has heard from no leader since it started, and so cannot tell
-        whether it lacks acknowledged writes. If a leader is known, the router retries the read there.
-        """
+        """Refuses a stale read that may miss writes. If a leader is known, the router retries it there."""
         unknown = Unavailable(
             f"this node has heard from no leader of shard {self._shard} since it started, "
             "so it cannot tell whether it is missing keys",

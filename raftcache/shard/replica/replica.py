@@ -230,7 +230,6 @@ class Replica:
         return self._on_unquiesce is not None
 
     def count_idle_tick(self) -> None:
-        """Counts one more tick in which the replica had nothing to do."""
         self.idle_ticks += 1
 
     def quiesce(self, on_unquiesce: Callable[[], None]) -> None:
@@ -330,9 +329,7 @@ class Replica:
         return released
 
     def drop_replied(self) -> None:
-        """Removes requests that have had their reply (a timeout, say) from the queues, which would otherwise grow while
-        the group is stuck.
-        """
+        """Forgets requests that have timed out, because the queues would grow while the group is stuck."""
         self.writes.drop_replied()
         self.reads.drop_replied()
 
@@ -456,9 +453,7 @@ class Replica:
                 self.traces.finish(entry.index)
 
     def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
-        """Counts the keys that `entry` has evicted or expired. Only the replica that proposed it does so; otherwise
-        each key would count once per replica.
-        """
+        """Counts evicted and expired keys, but only at the proposer of `entry`, so that each counts once."""
         table = machine.table
         if entry.term == self.clock.synced_term:
             for namespace, count in table.evicted.items():
@@ -491,7 +486,6 @@ class Replica:
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
-        """Unblocks the reads whose read index is now applied, and updates how stale this replica's state may be."""
         self.reads.on_applied(self.raft.applied)
         self._update_staleness()
 

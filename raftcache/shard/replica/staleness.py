@@ -136,9 +136,7 @@ class Staleness:
         self._running_ns = now_ns
 
     def _refresh(self, now_ns: int) -> None:
-        """Marks a leader that has applied all its committed entries as caught up, unless it may have been deposed while
-        the process was paused.
-        """
+        """Marks a leader as caught up if it has applied all committed entries, and was not paused."""
         self.detect_pause(now_ns)
         raft = self._raft
         if (

@@ -143,9 +143,7 @@ class PendingWrites:
             self.enqueue(write)
 
     def _is_urgent(self, request: Request) -> bool:
-        """Returns whether this write, such as an eviction, is queued ahead of ordinary writes. Those may be blocked
-        until it is applied.
-        """
+        """Returns whether this write goes ahead of ordinary ones, which may be blocked until it is applied."""
         return self._types_ahead_of(request) is not None
 
     def _reclaim_set_aside(self) -> None:
@@ -184,9 +182,7 @@ class PendingWrites:
             self._insert_behind(request, ahead)
 
     def _types_ahead_of(self, request: Request) -> tuple[type[Operation], ...] | None:
-        """Returns the types of operation that keep priority over the urgent write `request`. Returns None for an
-        ordinary write, which goes to the end of the queue.
-        """
+        """Returns the types of operation that stay ahead of an urgent write, or None for an ordinary write."""
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
@@ -219,7 +215,6 @@ class PendingWrites:
         return len(self._proposed) < limit or sum(term == raft.term for _, term in self._proposed) < limit
 
     def _has_next(self) -> bool:
-        """Returns whether a write is queued, and no gate blocks the first one."""
         return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
@@ -256,9 +251,7 @@ class PendingWrites:
                 self._traces.on_proposed(index, term, batch)
 
     def _next_batch(self, machine: StateMachine, now_ns: int) -> tuple[list[Request], list[Command | PutRun], int]:
-        """Takes the writes for one log entry from the queue. Returns their requests, the commands to encode, and the
-        `Request.namespaces_epoch` that they share. Neighbouring plain puts are merged, which makes them cheaper to apply.
-        """
+        """Takes the writes for one entry. Returns their requests, their commands, and their epoch of namespaces."""
         settings, key_gate = self._settings, self._key_gate
         batch: list[Request] = []
         commands: list[Command | PutRun] = []
@@ -332,9 +325,7 @@ class PendingWrites:
     # --- From the log to the replies ----------------------------------------------------------------------------------
 
     def batches_in(self, entries: list[LogEntry]) -> list[list[Request]]:
-        """Returns the requests that wait for `entries` to be applied, as one list per entry. It skips entries that this
-        replica did not propose.
-        """
+        """Returns the waiting requests of each of `entries` that this replica has proposed."""
         if not self._proposed:
             return []
         found = [self._proposed.get((entry.index, entry.term)) for entry in entries]
@@ -413,9 +404,7 @@ class PendingWrites:
                     self._pending.fail(request, Unavailable("its leader has lost the majority"), self._shard)
 
     def drop_replied(self) -> None:
-        """Forgets queued writes that have already been replied to. It also forgets proposals of older terms that nobody
-        waits for.
-        """
+        """Forgets the queued writes, and the proposals of older terms, that nobody waits for."""
         self._queue = deque([request for request in self._queue if not request.replied])
         for position, batch in list(self._proposed.items()):
             if position[1] != self._raft.term and all(request.replied for request in batch):

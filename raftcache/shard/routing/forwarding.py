@@ -187,12 +187,10 @@ class ForwardedReplySink:
 
 
 def _result_too_large_error(result: Result) -> RaftCacheError:
-    """Returns the error that replaces a result which does not fit into the response."""
     return OutcomeUnknown(f"the result, of {value_bytes(result)} bytes, did not fit into one message between nodes")
 
 
 def _position(reply: Reply) -> int:
-    """Returns the position that a reply's request had in its forwarded payload, by which the replies are sorted."""
     assert isinstance(reply.token, int), f"a forwarded request's token is its position, not {reply.token!r}"
     return reply.token
 

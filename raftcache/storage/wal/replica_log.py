@@ -592,5 +592,4 @@ def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[
 
 
 def _run_index(run: tuple[Index, int]) -> Index:
-    """Returns the index of a `(first index, segment)` pair, as the key for bisecting."""
     return run[0]

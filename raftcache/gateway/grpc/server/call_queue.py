@@ -75,9 +75,7 @@ class CallQueue:
             self._sink.deliver([(call, error_status) for call in calls])
 
     def _take_chunk(self, service: int, calls: list[GrpcCall]) -> list[GrpcCall]:
-        """Removes the oldest `calls`, up to `CHUNK_CALLS_MAX` or `CHUNK_BYTES_MAX`, and returns those whose clients are
-        signed in. The others wait for a password check.
-        """
+        """Removes the oldest chunk of `calls`, and returns those that need not wait for a password check."""
         authorizer = self._gate.authorizer
         count = size = 0
         all_signed_in = True
@@ -93,9 +91,7 @@ class CallQueue:
         return first if all_signed_in else [each for each in first if not self._maybe_park(service, each)]
 
     def _maybe_park(self, service: int, call: GrpcCall) -> bool:
-        """Parks the call if its password has yet to be checked, and returns whether it did. To keep the order, it also
-        parks a call while earlier calls of the same login and service are parked.
-        """
+        """Parks the call behind its password check or its login's parked calls, and returns whether it did."""
         authorizer, login = self._gate.authorizer, call.peer.login
         if (service, login) in self._parked:
             self._parked[service, login].append(call)

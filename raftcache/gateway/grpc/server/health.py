@@ -159,6 +159,5 @@ def _service_name_of(message: bytes) -> str | None:
 
 
 def _encode_status(status: int) -> bytes:
-    """Returns a serialised `HealthCheckResponse` with the given serving status."""
     encoded: bytes = health_pb2.HealthCheckResponse(status=status).SerializeToString()
     return encoded

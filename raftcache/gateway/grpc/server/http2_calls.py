@@ -319,7 +319,6 @@ class UnaryCall(Http2Call):
             self._report(grpc_wire.CANCELLED)
 
     def _report(self, code: int) -> None:
-        """Reports the call's method, status code and duration to the metrics."""
         clients = self.connection.server.clients
         took_ns = clients.clock.monotonic_ns() - self.started_ns
         clients.on_ended(self.route.name, grpc_wire.STATUS_NAMES[code], took_ns)

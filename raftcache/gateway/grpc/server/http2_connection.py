@@ -244,14 +244,12 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def _parse_deferred(self) -> None:
-        """Parses the deferred bytes, and resumes reading if possible."""
         data, self._unparsed = self._unparsed, b""
         is_open = self._transport is not None and not (self._ended_ns or self._half_closed_ns)
         self._parse(data if is_open else b"")
         self._resume_reading()
 
     def _resume_reading(self) -> None:
-        """Reads from the socket again, unless the write buffer is full or received bytes still wait to be parsed."""
         if self._transport is not None and self._writable and not self._unparsed:
             self._transport.resume_reading()
 
