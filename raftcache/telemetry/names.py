@@ -459,7 +459,10 @@ NODE_MEMTABLE_BYTES = _gauge("raftcache_memtable_bytes", "Memory of the recent w
 # The write path; pushed, once per batch.
 WAL_FSYNC_SECONDS = _duration_histogram("raftcache_wal_fsync_duration_seconds", "Duration of one fdatasync of the log.")
 WAL_FSYNC_ENTRIES = _count_histogram("raftcache_wal_fsync_entries", "Log entries made durable by one fdatasync.")
-WAL_FSYNC_COMMANDS = _count_histogram("raftcache_wal_fsync_commands", "Commands made durable by one fdatasync.")
+WAL_FSYNC_COMMANDS = _count_histogram(
+    "raftcache_wal_fsync_commands",
+    "Commands of this node's leaders in one fdatasync. Those of its followers do not count.",
+)
 WAL_WRITE_BYTES = _counter("raftcache_wal_write_bytes_total", "Bytes written to the log.")
 RAFT_COMMIT_SECONDS = _duration_histogram(
     "raftcache_raft_commit_duration_seconds",
