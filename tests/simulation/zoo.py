@@ -74,6 +74,7 @@ from raftcache.raft.messages import (
 )
 from raftcache.raft.progress import Progress, ProgressState
 from raftcache.raft.quorum import joint_index, majority_of
+from raftcache.raft.reads import ForwardedReads
 from raftcache.raft.ready import HardState, RaftRole, Ready
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction import Evictor
@@ -93,6 +94,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
+from raftcache.shard.replica import writes as node_writes
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
@@ -2022,7 +2024,17 @@ def idempotency_keys_not_copied(patch: Patches) -> None:
     _alter_command(patch, ImportRecords, lambda command, ownership, table: replace(command, checksum=None))
 
 
-# --- Deferred apply: caught by tests/shard/replica/test_deferred_apply.py ---------------------------------------------
+# --- Batching: caught by the tests in tests/shard/replica -------------------------------------------------------------
+
+
+@_bug("a put joins a run whatever its sequence number is", "a retry is applied twice", "tests")
+def run_ignores_stamps(patch: Patches) -> None:
+    patch.set(node_writes, "_follows", lambda stamp, first, count: True)
+
+
+@_bug("one read index serves all requests that a follower has in flight", "thesis §6.4", "tests")
+def response_serves_later_rounds(patch: Patches) -> None:
+    patch.set(ForwardedReads, "on_reply", lambda self, position: self.drop())
 
 
 @_bug("a follower defers entries although a client waits for them", "a batch must not wait for a timer", "tests")

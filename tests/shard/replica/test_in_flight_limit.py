@@ -7,6 +7,7 @@ from raftcache.raft.messages import Heartbeat, ReadIndexRequest
 from raftcache.shard.replica.in_flight_limit import BATCHES_MAX, PERIOD_NS, InFlightLimit
 from raftcache.statemachine.operations import Get, GetResult, Operation, Put
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+from tests.simulation.zoo import broken
 
 
 def begin(node: InProcessNode, operation: Operation) -> PendingRequest:
@@ -62,3 +63,25 @@ def test_queueing_does_not_raise_the_limit() -> None:
         now_ns = number * PERIOD_NS // 10
         limit.on_round_trip(began_ns=now_ns - (1 if number % 10 == 5 else 20) * NS_PER_MS, now_ns=now_ns)
         assert 2 == limit.batches
+
+
+def test_later_round_sees_a_write_that_an_earlier_one_misses() -> None:
+    """With two rounds in flight, the response to the first does not serve the second."""
+    follower = after_round_trips(3, Get(b"k"), 50)
+    nodes = follower.nodes
+    first = begin(follower, Get(b"k"))
+    nodes.deliver_mail()
+    nodes[1].engine.turn()
+    _, _, respond = nodes.mail.pop()
+    assert nodes.put(nodes[1], b"k").replies
+    second = begin(follower, Get(b"k"))
+    respond(follower)
+    nodes.run()
+    assert first.reply.index + 1 == second.reply.index
+
+
+@pytest.mark.interpreted
+def test_build_that_confuses_rounds_is_caught() -> None:
+    """The previous test fails for a follower that serves all rounds by the first response."""
+    with broken("response_serves_later_rounds"), pytest.raises(AssertionError):
+        test_later_round_sees_a_write_that_an_earlier_one_misses()

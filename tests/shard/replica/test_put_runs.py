@@ -1,9 +1,12 @@
 """A leader merges the consecutive puts of a session into one command."""
 
+import pytest
+
 from raftcache.ids import Index
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.operations import OpenSession, Put, PutMany, SessionResult, SessionStamp
 from tests.framework.nodes.cluster import SHARD, InProcessCluster
+from tests.simulation.zoo import broken
 
 
 def test_only_single_puts_with_consecutive_stamps_share_a_run() -> None:
@@ -21,3 +24,10 @@ def test_only_single_puts_with_consecutive_stamps_share_a_run() -> None:
     assert [2, 3, 1] == [len(each.keys) if isinstance(each, PutRun) else 1 for each in commands]
     assert [b"a", b"b"] == many.keys
     assert [each.result for each in asked] == [nodes.ask(leader, each, stamp=stamp).result for each, stamp in writes]
+
+
+@pytest.mark.interpreted
+def test_build_that_ignores_stamps_is_caught() -> None:
+    """The previous test fails for a leader that merges puts across a gap."""
+    with broken("run_ignores_stamps"), pytest.raises(AssertionError):
+        test_only_single_puts_with_consecutive_stamps_share_a_run()
