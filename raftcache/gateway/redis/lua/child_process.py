@@ -10,10 +10,13 @@ import weakref
 from importlib.util import find_spec
 from io import FileIO
 from pathlib import Path
+from struct import Struct
 
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.redis.execution.limits import check_reply_bytes
 from raftcache.gateway.redis.protocol.packing import pack, unpack
+
+_LENGTH = Struct("<I")
 
 
 class LuaProcess:
@@ -50,6 +53,7 @@ class LuaProcess:
         self._readable.register(ours, select.POLLIN)
         self._writable.register(self._input, select.POLLOUT)
         self._unsent: bytes | memoryview = b""
+        self._chunk = memoryview(bytearray(1 << 16))
         self._received = bytearray()
 
     def send(self, message: list[bytes]) -> None:
@@ -71,9 +75,11 @@ class LuaProcess:
             return None
         message = self._take_message() if self._received else None
         if message is None and self._readable.poll(1):
-            if not (data := self._output.read(1 << 16)):
+            if not (size := self._output.readinto(self._chunk)):
                 raise BrokenPipeError
-            self._received += data
+            if not self._received and _LENGTH.unpack_from(self._chunk)[0] == size - 4 <= self._message_bytes_max:
+                return unpack(self._chunk[4:size].tobytes())  # Most reads bring exactly one message.
+            self._received += self._chunk[:size]
             return self._take_message()
         return message
 

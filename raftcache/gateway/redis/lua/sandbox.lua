@@ -39,8 +39,9 @@ local transcript, transcript_bytes -- The parts of the speculative run's transcr
 local byte, char, concat, floor = string.byte, string.char, table.concat, math.floor
 local format, getinfo, pcall, select, type, unpack = string.format, debug.getinfo, pcall, select, type, unpack
 local flush, read_input, write = io.flush, io.read, io.write
-local SMALL_WORDS, DECIMALS = {}, {}
+local SMALL_WORDS, SMALL_NUMBERS, DECIMALS = {}, {}, {}
 for n = 0, 255 do SMALL_WORDS[n], DECIMALS[n] = char(n, 0, 0, 0), tostring(n) end
+for n = 0, 255 do SMALL_NUMBERS[SMALL_WORDS[n]] = n end
 
 local function word(n)
   return SMALL_WORDS[n] or char(n % 256, floor(n / 2 ^ 8) % 256, floor(n / 2 ^ 16) % 256, floor(n / 2 ^ 24))
@@ -67,24 +68,35 @@ end
 -- Returns the head of a packed list, which is the number of `parts` and the length of each, and the length of the whole list.
 local function head_of(parts)
   local count = #parts
-  local words, size = { word(count), nil, nil, nil, nil, nil, nil, nil }, 4 + 4 * count -- Growing a table is slow.
+  local head, size = word(count), 4 + 4 * count
+  local words = count > 16 and { head } -- For a few parts, a table costs more than it saves.
   for i = 1, count do
     local length = #parts[i]
-    words[i + 1], size = SMALL_WORDS[length] or word(length), size + length
+    if words then words[i + 1] = word(length) else head = head .. (SMALL_WORDS[length] or word(length)) end
+    size = size + length
   end
-  return concat(words, "", 1, count + 1), size
+  return words and concat(words) or head, size
 end
 
 local function packed(parts)
   return head_of(parts) .. concat(parts)
 end
 
--- Writes a message into the output buffer, which `receive` flushes.
+-- Writes a message into the output buffer, which is flushed before the next read.
 local function send(parts)
   local head, size = head_of(parts)
-  if size <= 4096 then return write(word(size), head, concat(parts)) end
+  if size <= 4096 then return write(word(size) .. head .. concat(parts)) end
   write(word(size), head)
   for i = 1, #parts do write(parts[i]) end
+end
+
+-- Sends a request, and returns the only part of its response, or nil if that is empty.
+local function exchange(parts)
+  send(parts)
+  flush()
+  if read(4) == SMALL_WORDS[0] then return nil end
+  local size = read(4)
+  return read(SMALL_NUMBERS[size] or word_at(size, 1))
 end
 
 local function or_exit(ok, result)
@@ -112,8 +124,7 @@ local function ask(parts)
     return transcript and reply or error("this run is void")
   end
   posted = posted and 0
-  or_exit(pcall(send, parts))
-  return or_exit(pcall(receive))[1] or error("this run is void")
+  return or_exit(pcall(exchange, parts)) or error("this run is void")
 end
 
 -- Reports that the script has used a feature that Redis has and this sandbox lacks. The node then refuses the script, even if

@@ -28,7 +28,6 @@ Rules of this file:
   the one that is to blame.
 """
 
-import struct
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -191,7 +190,7 @@ def _decode_transcripts(data: bytes) -> list[Transcript | None]:
     """Returns each script's transcript, or None if it was given up. A malformed response gives an empty list."""
     try:
         return [_decode_transcript(unpack(each)) if each else None for each in unpack(data)]
-    except (ValueError, IndexError, struct.error):
+    except (ValueError, IndexError):
         return []
 
 
