@@ -41,9 +41,7 @@ class ElementList:
         self._tree.insert_at(position, b"", element)
 
     def chunks(self, lo: int, hi: int, *, left: bool = True) -> Iterator[list[bytes]]:
-        """Yields the elements `[lo, hi)`, one page at a time. Counting and iteration start at the left end if `left`,
-        and otherwise at the right end. The list must not change meanwhile.
-        """
+        """Yields the elements `[lo, hi)` from the `left` or right end, by page. The list must not change meanwhile."""
         count = self._tree.count
         for _, elements in self._tree.chunks(lo if left else count - hi, hi if left else count - lo, reverse=not left):
             yield elements

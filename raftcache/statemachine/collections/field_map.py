@@ -85,9 +85,7 @@ class FieldMap:
         return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
 
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
-        """Yields (fields, values) for the positions `[lo, hi)` in the map's own order, one page at a time. The default
-        range is the whole map. The map must not change meanwhile.
-        """
+        """Like `CountedTree.chunks`, but yields fields and values, by default those of the whole map."""
         hashed = self._tree.only_leaf() is None
         for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values

@@ -27,9 +27,7 @@ _STEP_LOOKUPS: Final = 8
 
 
 class BlockMemory:
-    """Limits the memory of the members that an operation on sets holds. It is a base class and not a `Protocol`,
-    because compiled code calls the methods of a class directly.
-    """
+    """Limits the memory of the members that an operation on sets holds. Like `PageSource`, it is a base class."""
 
     def block_bytes_max(self) -> int:
         """Returns the most bytes of members to hold at a time, if the operation can process its input in blocks."""
@@ -98,9 +96,7 @@ def _filtered(
 
 
 def _move_common(block: dict[bytes, None], other: FieldMap, found: dict[bytes, None]) -> Iterator[list[bytes]]:
-    """Moves each member that is also in the set `other` from `block` to `found`. It yields an empty list after about
-    every page, so that the caller can pause.
-    """
+    """Moves the members that `other` has from `block` to `found`, and yields an empty list after about every page."""
     if len(block) * LOOKUP_COST_MEMBERS < other.length():
         asked = list(block)
         for at, member in enumerate(asked):

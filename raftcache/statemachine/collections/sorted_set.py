@@ -102,17 +102,12 @@ class SortedSet:
         return lo
 
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[ScoredChunk]:
-        """Yields the members with the ranks `[lo, hi)` and their scores, a page at a time. With `reverse` they come
-        from the last to the first. The set must not change meanwhile.
-        """
+        """Like `CountedTree.chunks`, but yields members and their scores."""
         for keys, _ in self._order.chunks(lo, hi, reverse=reverse):
             yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
 
     def remove_range(self, lo: int, hi: int) -> Iterator[None]:
-        """Removes the members with the ranks `[lo, hi)`, and yields after every few so that the caller can pause.
-
-        Removal is slow because each member may be on a different page of the member-to-score tree.
-        """
+        """Removes the members with the ranks `[lo, hi)`. It yields after every few, because each may need a page."""
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])
             return

@@ -79,9 +79,7 @@ class EntryStream:
         return entry_id, decode_fields(packed)
 
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[list[StreamEntry]]:
-        """Yields the entries at the positions `[lo, hi)`, a page at a time. With `reverse` they come from the last to
-        the first. The stream must not change meanwhile.
-        """
+        """Like `CountedTree.chunks`, but yields entries."""
         for ids, values in self._tree.chunks(lo, hi, reverse=reverse):
             yield [(entry_id, decode_fields(values[at])) for at, entry_id in enumerate(ids)]
 

@@ -52,10 +52,7 @@ _TYPE_FLAGS: Final = "$hslzt"
 
 
 def _events_of(change: Change) -> list[tuple[str, bytes]]:
-    """Returns the keyspace events for one change of a key, as pairs of `notify-keyspace-events` flag and event name.
-
-    A write of a collection may combine several kinds of command, and has one event for each kind.
-    """
+    """Returns the flag and name of a change's keyspace events. A collection has one for each kind of command."""
     entry = change.after() if root_head_of(change.new) else None
     if entry is None:
         return [_EVENTS[change.kind]]
@@ -151,9 +148,7 @@ class KeyspaceNotifier:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Queues keyspace events for the changes that the watcher reports. It skips keys outside Redis databases, and
-        events that `event_flags` does not enable.
-        """
+        """Queues the keyspace events that `event_flags` enables for the changes in Redis databases."""
         flags = self.event_flags
         try:
             unheard_of = self._databases.catalog.cached().next_number

@@ -143,10 +143,7 @@ def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, boo
 
 
 def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bool]:
-    """Returns whether `pattern` matches `name`, and yields between steps because the match may be slow.
-
-    Raises: `InvalidRequest` if the work would exceed `MATCHED_BYTES_MAX`.
-    """
+    """Returns whether `pattern` matches `name`, in steps. Raises: `InvalidRequest` beyond `MATCHED_BYTES_MAX`."""
     if len(name) * pattern.match_cost > MATCHED_BYTES_MAX:
         raise refusal(f"ERR the pattern is too long to be matched against an element of {len(name)} bytes")
     return (yield from pattern.matches_in_steps(name))

@@ -260,9 +260,7 @@ def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> S
 
 
 def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
-    """Empties `scores`, and returns its members ordered by score and then by name. It is a merge sort that yields after
-    each sorted run.
-    """
+    """Empties `scores`, and returns its members by score and then by name. It is a merge sort, so that it can pause."""
     runs: list[Iterator[tuple[float, bytes]]] = []
     while scores:
         items = [scores.popitem() for _ in range(min(len(scores), _SORTED_AT_ONCE_MAX))]
