@@ -17,7 +17,7 @@
 
 local dump = string.dump
 local PARAMETERS_MAX = 2 -- At least seven slots are spare beyond a stack frame, and the call of a metamethod takes four of them.
-local MARKED_BYTES_MAX = 128 * 1024 -- Marking so much code takes up to a tenth of the default CPU limit.
+local MARKED_BYTES_MAX = 64 * 1024 -- Marking so much code takes up to a tenth of the default CPU limit.
 
 -- Checking (the format is that of Lua's ldump.c) ---------------------------------------------------------------------
 
