@@ -56,9 +56,7 @@ def total_overlap(localities: Sequence[Locality]) -> DomainOverlap:
 
 
 def missing_label(localities: Mapping[NodeId, Locality]) -> tuple[str, tuple[NodeId, ...]]:
-    """Returns `(label, nodes that lack it)` for a label that only some nodes have, checking `zone` before `rack`.
-    Returns `("", ())` if there is no such label.
-    """
+    """Returns the first of `zone` and `rack` that only some nodes have, and those that lack it, or `("", ())`."""
     for label, lacking in (
         ("zone", [node for node, locality in localities.items() if not locality.zone]),
         ("rack", [node for node, locality in localities.items() if not locality.rack]),

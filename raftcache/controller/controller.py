@@ -94,9 +94,7 @@ class Controller:
                 parts.balancer.stop()
 
     def _follow_term(self) -> ControllerParts | None:
-        """Returns the controller's parts, or None if this node does not lead the catalog. In each new term, the old
-        parts are stopped and new ones are built.
-        """
+        """Returns the parts, which each term builds anew, or None if this node does not lead the catalog."""
         env, registry = self._env, self._registry
         catalog = registry.local(CATALOG_SHARD)
         term = catalog.raft.term if catalog is not None and catalog.is_leader else None

@@ -109,9 +109,7 @@ class JobRunner:
             self._metadata.update(step, self._on_written)
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
-        """Allows the next write of the metadata. A failed write needs no handling, because the jobs' steps are computed
-        again.
-        """
+        """Allows the next write. After a failure, the jobs' steps are simply computed again."""
         self._writing = False
 
     def _log_events(self, before: Job | None, job: Job) -> None:

@@ -50,9 +50,7 @@ class NodeReplacement:
                 self._env.rpc.call_address(address, IDENTIFY_NODE, None, on_response, self._deadline_ns())
 
     def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
-        """Replaces the member `listed` by the node that has answered at its address, if `is_automatic_successor` allows
-        that.
-        """
+        """Replaces `listed` by the node at its address, if `is_automatic_successor` allows that."""
         if isinstance(response, IdentityMismatch):
             self._report_address_taken(listed, response.message)
         if isinstance(response, RaftCacheError):
@@ -73,9 +71,7 @@ class NodeReplacement:
         self._metadata.update(transform, partial(self._invite, found.entry))
 
     def _report_address_taken(self, listed: NodeMetadata, reason: str) -> None:
-        """Logs, once per member, that another node answers at the address of the member `listed`. It logs nothing if
-        the member's metadata has changed since the probe.
-        """
+        """Logs once that another node is at the address of `listed`, unless that member has changed meanwhile."""
         if listed.node not in self._reported and self._registry.metadata.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)

@@ -106,9 +106,7 @@ def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: Sp
 def _reserve_for_job(
     metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage
 ) -> Generator[None, None, str]:
-    """Reserves disk space for the replicas that the job has yet to create. Returns an error message about those that do
-    not fit, or "" if all do.
-    """
+    """Reserves space for the job's future replicas. Returns a message about those that do not fit, or ""."""
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     active = [node for node in metadata.nodes if metadata.is_active(node)]
     placed: dict[ShardId, list[NodeId]] = {}
@@ -165,9 +163,7 @@ def _pending_replicas(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMe
 
 
 def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage) -> str:
-    """Returns an error message if the drain would leave only full nodes to lead a shard, and otherwise "". A full node
-    refuses to lead.
-    """
+    """Returns a message if the drain would leave a shard only full nodes, which refuse to lead, or else ""."""
     stuck = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)

@@ -201,9 +201,7 @@ def _cancel_if_hopeless(
 def _is_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaCountChange, conditions: NodeConditions
 ) -> bool:
-    """Returns whether `change` is stuck on an unusable node, and should be cancelled. Its job can then choose other
-    nodes, and the shard can be healed.
-    """
+    """Returns whether `change` is stuck on an unusable node, so that its job should choose others."""
     if change.outgoing:
         staying = tuple(voter.node for voter in shard.voters() if voter.replica not in change.outgoing)
         return bool(_awaited_voters(shard, staying, conditions))
@@ -345,9 +343,7 @@ class JobStepper:
     # --- One replica ----------------------------------------------------------------------------------------------------
 
     def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Begins the membership change of a queued job, unless it must wait. The cluster may have changed while the job
-        was queued, so everything is validated again.
-        """
+        """Begins a queued job's change unless it must wait. It is checked again, as the cluster may have changed."""
         shard, conditions, receiver = self.metadata.shards.get(spec.shard), self._conditions, spec.receiver
         if shard is None or isinstance(shard.change, ClosedShard):
             return job.with_end(JobState.CANCELLED, conditions.now_ms, f"a split has ended shard {spec.shard}")

@@ -251,9 +251,7 @@ def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> 
 
 
 def _check_enough_hosts(metadata: ClusterMetadata) -> None:
-    """Raises `PreconditionFailed` if a voter on a leaving node has nowhere to move. Each such voter needs an active
-    host that holds no other voter of the same shard.
-    """
+    """Raises `PreconditionFailed` if a leaving voter finds no active host without another voter of its shard."""
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
     short_of_hosts = []
     for shard in metadata.shards.values():

@@ -28,9 +28,7 @@ from raftcache.errors import (
 from raftcache.ids import SHARDS_MAX
 
 INIT_SECONDS = 60.0
-"""The default timeout of `init`, before the extra time per shard. It lets the nodes respond and the shards elect
-leaders.
-"""
+"""The default timeout of `init`, before the extra time per shard."""
 INIT_SHARD_SECONDS = 1.0
 """The time that each shard adds to the default timeout of `init`, for creating and syncing its replicas. The nodes' own
 timeout allows half as much per shard.
@@ -220,9 +218,7 @@ def _size_text(cluster: admin_pb2.GetClusterResponse | None) -> str:
 
 
 def _await_leaders(admin: AdminClient) -> admin_pb2.GetClusterResponse | None:
-    """Waits a few seconds for every shard to have a leader, so that a first `status` shows no problems. Returns the
-    last status, or None if no node responded.
-    """
+    """Waits a little for all leaders, so that a first `status` shows no problem. Returns the last status, if any."""
     cluster = None
     until = max(admin.seconds_left - LEADERS_SECONDS, admin.seconds_left / 2)
     while (before := admin.seconds_left) > until:

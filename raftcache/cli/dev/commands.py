@@ -44,9 +44,7 @@ TARGET_VARIABLES = ("RAFTCACHE_ENDPOINTS", "RAFTCACHE_CA", "RAFTCACHE_CERT", "RA
 NODES_MAX = 9
 """The most nodes of a development cluster. More would show nothing new, and be slow on one machine."""
 DEV_SHARDS_MAX = 256
-"""The most shards of a development cluster, because each replica is an LMDB environment on this machine. A real cluster
-may have more (`raftcache.ids.SHARDS_MAX`).
-"""
+"""The most shards of a development cluster, because each replica is an LMDB environment on this machine."""
 
 
 def tag_option(function: Callable[..., None]) -> Callable[..., None]:
@@ -205,9 +203,7 @@ def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: P
 
 
 def _open_signal_pipe() -> int:
-    """Returns a descriptor that becomes readable when a stop signal arrives. After this call, the stop signals no
-    longer interrupt the program.
-    """
+    """Returns a descriptor that stop signals make readable, instead of interrupting the program."""
     reader, writer = os.pipe()
 
     def tell(number: int, frame: FrameType | None) -> None:

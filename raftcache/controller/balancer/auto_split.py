@@ -26,9 +26,7 @@ REQUESTS_PER_ROUND_MAX: Final = 8
 def with_automatic_split(
     metadata: ClusterMetadata, plan: SplitPlan, *, seen: ClusterMetadata, now_ms: int
 ) -> ClusterMetadata:
-    """Returns `metadata` with the planned split submitted. It submits nothing if `seen`, the metadata on which the plan
-    is based, is out of date.
-    """
+    """Returns `metadata` with the planned split submitted, unless the plan's basis `seen` is out of date."""
     if plan.split is None or is_outdated(seen, current=metadata):
         return metadata
     return submit_job(metadata, plan.split, JobOrigin(BY_PLANNER, plan.reason), now_ms)
@@ -45,9 +43,7 @@ class AutoSplitter:
         self._stats = stats
         self._seen = SplitObservations()
         self._age_ms: dict[ShardId, int] = {}
-        """The age of each shard's cached split points. They are reused until they are `balance.after` old, because
-        finding them costs a leader some milliseconds.
-        """
+        """The age of each shard's split points. They are cached, because finding them takes milliseconds."""
 
     def run_round(self, metadata: ClusterMetadata, cluster: ClusterView, passed_ms: int) -> bool:
         """Submits the next split if one is due, and returns whether one is running or expected soon."""

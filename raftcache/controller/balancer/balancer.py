@@ -43,9 +43,7 @@ ROUND_MS: Final = 5_000
 BUSY_ROUND_MS: Final = 1_000
 """The time between two rounds while the balancer has moves in progress. A small replica moves within this time."""
 ROUNDS_PER_WAIT: Final = 4
-"""The minimum number of balancing rounds during each of the delays `heal.after` and `balance.after`. Short delays
-therefore make rounds more frequent.
-"""
+"""The fewest rounds within `heal.after`, and within `balance.after`."""
 PAUSES_PER_SLICE: Final = 16
 """How often the planner, a generator, may yield in one event-loop iteration, with or without a decision. That takes a
 few milliseconds with 100 nodes.
@@ -104,13 +102,9 @@ class Balancer:
         self._busy = False
         """Whether moves that the balancer began are in progress, so that rounds run more often."""
         self._operator_activity: tuple[list[NodeId], list[Job]] | None = None
-        """The cluster's nodes and the jobs that the balancer did not submit, as of the last round. A difference shows
-        that somebody else is changing the cluster.
-        """
+        """The last round's nodes, and its jobs that the balancer did not submit."""
         self._quiet_ms = 0
-        """How long operators have left the cluster alone: no node has joined or left, and no job has changed or been
-        open, except the balancer's own.
-        """
+        """For how long `_operator_activity` has been unchanged, and without an open job."""
         self._stopped = False
 
     def stop(self) -> None:
@@ -188,9 +182,7 @@ class Balancer:
             self._metadata.update(transform, partial(self._on_written, planned))
 
     def _on_written(self, planned: _Plan, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Ends the round after the attempt to write its plan to the cluster metadata. It logs only the changes of a
-        shard's preferred leader; replica moves and cancellations are logged as jobs.
-        """
+        """Ends the round, and logs the new preferred leaders. Moves and cancels are logged as jobs."""
         self._in_round = False
         if isinstance(outcome, RaftCacheError):
             return

@@ -22,9 +22,7 @@ from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
-"""A node or link counts as failed after this many bad rounds of load reports in a row. A single bad round may be due to
-a lost message or a checkpoint.
-"""
+"""A node or link has failed after this many bad rounds in a row. One may be due to a lost message or a checkpoint."""
 DOUBLINGS_MAX: Final = 5
 """The most doublings of the time that a node must stay healthy to become `NodeHealth.STEADY`. Each failure doubles it,
 up to 32 times `balance.after`. The failures are forgotten once the node has been healthy for twice that maximum.
@@ -37,9 +35,7 @@ leaderships.
 CALM_PERCENT: Final = 10
 """A node gets no more work if its event loop's stall time exceeds the median node's by this many percentage points."""
 STOPPED_MS: Final = 3_000
-"""How long a replica must be stopped to count as failed. One that is rebuilding a damaged state usually runs again
-sooner.
-"""
+"""A replica that is stopped for this long has failed. Rebuilding a damaged state usually takes less."""
 SUSPECT_WAITS: Final = 10
 """How long replica moves avoid a node after a replica has failed there, in multiples of `balance.after`."""
 SENDER_SHARE_MIN: Final = 2 / 3
@@ -62,24 +58,19 @@ class NodeStats:
     bad_rounds: int = 0
     """The number of consecutive rounds in which the node was silent or slow."""
     failures: int = 0
-    """The number of the node's recent failures. Each doubles how long the node must stay healthy to become
-    `NodeHealth.STEADY`.
-    """
+    """The number of the node's recent failures. Each doubles its probation."""
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
     """Maps each live node that this node cannot reach to the number of rounds in a row that it was unreachable."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
-        """Returns the node's replicas that have been stopped for at least `duration_ms`. The set is empty if the node
-        sent no report in the last round.
-        """
+        """Returns the replicas that have been stopped for `duration_ms`, or none if the node is silent."""
         if self.report is None or self.silent_rounds:
             return set()
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
     def health(self, settings: ClusterSettings) -> NodeHealth:
-        """Classifies the node by its recent load reports."""
         if self.silent_rounds >= ROUNDS_TO_FAIL:
             return NodeHealth.DEAD if self.silent_ms >= settings.heal_after_ms else NodeHealth.SILENT
         if self.lagging_rounds >= ROUNDS_TO_FAIL:
@@ -169,9 +160,7 @@ class ClusterStats:
         self.round = 0
 
     def record_round(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
-        """Records one round of load reports. `reports` maps every node to its report, or to None if it did not respond.
-        `passed_ms` is the time since the last round.
-        """
+        """Records the reports, which are None for silent nodes. `passed_ms` is the time since the last round."""
         self.round += 1
         self.nodes = {node: self.nodes.get(node) or NodeStats() for node in reports}
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
@@ -193,9 +182,7 @@ class ClusterStats:
         self.shards = {shard: each for shard, each in self.shards.items() if shard in served or shard == CATALOG_SHARD}
 
     def broken_links(self) -> dict[NodeId, set[NodeId]]:
-        """Returns, for each node with a broken link, the live nodes at the other ends. A link is broken if either
-        direction has been down for `ROUNDS_TO_FAIL` rounds.
-        """
+        """Returns, by node, the live nodes with which its link has failed in either direction."""
         broken: dict[NodeId, set[NodeId]] = {}
         for node, stats in self.nodes.items():
             for other, rounds in stats.unreachable_rounds.items():
@@ -205,9 +192,7 @@ class ClusterStats:
         return broken
 
     def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
-        """Stores a leader's report `led`, made at `at_ms`, unless its term is old. It also updates the shard's request
-        rate, a moving average over `mean_ms`.
-        """
+        """Stores a leader's report unless its term is old, and averages the request rate over `mean_ms`."""
         known = self.shards.get(led.shard)
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)

@@ -36,18 +36,14 @@ BY_PLANNER: Final = "planner"
 def build_cluster_view(
     metadata: ClusterMetadata, stats: ClusterStats, *, now_ms: int, operator_active: bool
 ) -> ClusterView:
-    """Returns the planner's input. `now_ms` is the wall-clock time. `operator_active` says that an operator is changing
-    the cluster, or did so recently.
-    """
+    """Returns the planner's input. `now_ms` is the wall-clock time."""
     return ClusterView(
         metadata.settings, _node_views(metadata, stats), _shard_views(metadata, stats, now_ms), operator_active
     )
 
 
 def last_resorts(stats: ClusterStats) -> set[NodeId]:
-    """Returns the nodes that should get a new replica only if no other node can. They lack disk space for the largest
-    shard, or a replica has failed on them lately.
-    """
+    """Returns the nodes that lack the space for the largest shard, or on which a replica has failed lately."""
     needed = replica_bytes(max([each.report.state_bytes for each in stats.shards.values()], default=0)) + SPARE_BYTES
     return {
         node

@@ -22,9 +22,7 @@ from raftcache.shard.state.snapshots import SnapshotTransfers
 STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
 USAGE_EVERY_TICKS = 300
-"""The period, in ticks, over which the node averages its CPU use and its replicas' request rates for
-`raftcache status`. With the default tick this is 30 s, so a short burst has little effect.
-"""
+"""Ticks (30 s) over which the CPU use and request rates are averaged, so that a burst has little effect."""
 
 
 class ShardLoad(NamedTuple):
@@ -155,7 +153,6 @@ class LoadReporter:
         )
 
     def _shard_load(self, replica: Replica) -> ShardLoad:
-        """Returns the load report on the shard that `replica` leads."""
         raft, live_voters = replica.raft, [self._registry.node]
         for peer in raft.configuration.voters:
             node = self._registry.node_of(peer)

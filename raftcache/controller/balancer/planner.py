@@ -49,23 +49,15 @@ larger of this and twice `jobs.moves-max`, but at most half of `OPEN_JOBS_MAX`. 
 moves copy data at once.
 """
 MOVES_MAX: Final = 4
-"""The limit on the balancer's running moves; half of `jobs.moves-max` applies if that is more. At the limit, the
-balancer plans only moves that rebuild lost replicas, because balancing can wait.
-"""
+"""With this many moves running, or half of `jobs.moves-max` if that is more, the balancer only heals."""
 LEADER_CHANGES_MAX: Final = 8
 """The most leader changes in one plan. Each transfer delays its shard's writes by two round trips."""
 SPARE_BYTES: Final = 256 * MIB
-"""The disk space that a move must leave free on its target, so that the replica need not move again soon. A move that
-rebuilds a lost replica is exempt.
-"""
+"""The disk space that a move leaves free on its target, so that the replica can stay. Healing is exempt."""
 SMALL_BYTES: Final = 64 * MIB
-"""The size below which a shard counts as small. A replica adds one point to its node's load score, plus at most one
-more for every `SMALL_BYTES` that it stores.
-"""
+"""The size below which a shard counts as small, and the least that is worth a point of a `LoadScore`."""
 SMALL_LOAD: Final = 500
-"""The requests per second below which a shard's load counts as small: a few per cent of what one core can serve. A
-leader adds one point to its node's load score, plus at most one more for every `SMALL_LOAD` that it serves.
-"""
+"""The same for requests per second. It is a few per cent of what one core can serve."""
 SIZE_NOISE: Final = 0.1
 """The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
 LOAD_NOISE: Final = 0.2
@@ -76,9 +68,7 @@ SPARE_CPU_PERCENT: Final = 50
 """A leader follows its requests only while neither node uses more. Serving the clients too costs it 1.3 times as much."""
 
 Decisions = Iterator[Decision | None]
-"""The planner's output. It yields None after about each pass over the nodes, so that the caller can pause and let the
-event loop run.
-"""
+"""The planner's output. It yields None after about each pass over the nodes, where the caller may pause."""
 
 
 def plan(cluster: ClusterView) -> Decisions:
@@ -144,9 +134,7 @@ class _Planner:
         that move away add nothing, because their files are deleted only later.
         """
         self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
-        """The bytes that must still move off each node to restore its reserve of free disk space. A value of 0 or less
-        means that the node has enough.
-        """
+        """The bytes that must still move off each node to restore its reserve of disk space, if positive."""
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
         receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
         self._receiver_hosts = {self._localities[node].host or node for node in receivers}
@@ -368,9 +356,7 @@ class _Planner:
         return self.moves < self._moves_max and not shard.operator_placed and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
-        """Returns whether the shard's voters are on different hosts, and evenly spread over zones and racks. `zones`
-        and `racks` say how many of each are available.
-        """
+        """Returns whether the voters are on different hosts, and evenly spread over so many zones and racks."""
         localities = [self._localities[node] for node in shard.voters]
         hosts = [locality.host for locality in localities if locality.host]
         return (
@@ -389,9 +375,7 @@ class _Planner:
         return any(domain_overlap(domain, others)[:known] < here for domain in domains)
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
-        """Returns the failure domains that the replica on `source` would share with the shard's other voters if it were
-        on the node `at`.
-        """
+        """Returns the failure domains that the replica on `source` would share with the others if it were on `at`."""
         return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
@@ -449,9 +433,7 @@ class _Planner:
         return None
 
     def _next_leader(self, shard: ShardView) -> NodeId | None:
-        """Returns the best node to take over as the shard's leader, or None. That is the eligible, live follower with
-        the lowest leader score.
-        """
+        """Returns the eligible, live follower with the lowest leader score, or None."""
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
 
@@ -494,16 +476,12 @@ class _Planner:
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
-    """Returns the sort key for healing: first the catalog, without which no replica can move, then the shards closest
-    to losing their majority.
-    """
+    """Returns the sort key for healing: the catalog, which every move needs, and then the weakest majorities."""
     return shard.shard != CATALOG_SHARD, 2 * len(shard.live_voters) - len(shard.voters), shard.shard
 
 
 def _is_evenly_spread(used: list[tuple[str, str]], domains: int) -> bool:
-    """Returns whether replicas are spread as evenly as possible over failure domains. `used` has each replica's `(zone,
-    rack)`, and `domains` is the number of available domains.
-    """
+    """Returns whether the replicas' `(zone, rack)` pairs are spread as evenly as possible over so many domains."""
     if domains == 1 or len(set(used)) == len(used):
         return True
     counts = Counter(used).values()

@@ -20,11 +20,7 @@ factor of 1, the move would only swap the two scores.
 
 
 class LoadScore:
-    """Tracks the shards on each node, and computes each node's load score. Each shard adds one point, plus points in
-    proportion to its size or request rate.
-
-    The planner uses one instance for replicas and one for leaders.
-    """
+    """The shards on each node, and its score. The planner has one instance for replicas, and one for leaders."""
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
         """`measures` has each shard's size or request rate. One point stands for a size or rate of at least `small`, so
@@ -37,7 +33,6 @@ class LoadScore:
         self._sums: defaultdict[NodeId, int] = defaultdict(int)
 
     def add(self, shard: ShardId, node: NodeId) -> None:
-        """Counts the shard, with its size or request rate, towards the load score of `node`."""
         self._shards[node].add(shard)
         self._sums[node] += self._measures[shard]
 
@@ -64,8 +59,6 @@ class LoadScore:
         return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
-        """Returns whether moving `shard` improves the balance. The score of `source` must exceed that of `target` by a
-        margin, so that noise in the measurements does not move the shard back.
-        """
+        """Returns whether moving `shard` improves the balance by more than noise could undo."""
         weight = 1 + self._measures[shard] / self._unit
         return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit

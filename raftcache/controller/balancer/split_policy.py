@@ -47,9 +47,7 @@ CANCEL_WAITS: Final = 10
 DOUBLINGS_MAX: Final = 10
 """The most times that the wait after a failed split doubles. With the default `balance.after`, it reaches 17 hours."""
 RECORDS_MIN: Final = 1_000
-"""A small shard with fewer records than this is split at its middle slot: it has too little data to show a better
-point.
-"""
+"""A small shard with fewer records shows no better split point than its middle slot."""
 LOAD_SHARDS_PER_NODE_MAX: Final = 8
 """Once the cluster has this many shards per node, hot shards are no longer split. A moving hot spot would otherwise add
 shards without end, and each shard costs throughput permanently.
@@ -92,22 +90,15 @@ class SplitPlan:
     reason: str = ""
     """Why `split` is made, in words for operators."""
     is_pending: bool = False
-    """Whether a split is running or expected soon. It puts its children on the emptiest nodes, so moving replicas for
-    balance meanwhile would be wasted work.
-    """
+    """Whether a split is running or expected soon (`ClusterView.is_splitting`)."""
     to_measure: list[ShardId] = field(default_factory=list)
     """The shards whose split points must be measured for later rounds."""
     notices: list[str] = field(default_factory=list)
-    """Messages about shards that are too large or too hot, but cannot be split. The same problem gets the same text in
-    every round.
-    """
+    """Why large or hot shards are not split. The same problem has the same text in every round."""
 
 
 def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObservations, now_ms: int) -> SplitPlan:
-    """Returns the next automatic split, if one is due, and notices about shards that need a split but cannot get one.
-
-    `cluster` is the balancer's view of `metadata`, and `now_ms` is the wall-clock time.
-    """
+    """Returns the next split if one is due at the wall-clock time `now_ms`, and notices about those that wait."""
     plan, settings = SplitPlan(), metadata.settings
     if not settings.split or metadata.restoring:
         return plan
@@ -218,9 +209,7 @@ def _candidates(
 
 
 def _weight(shard: ShardView) -> tuple[int, int, int]:
-    """Returns `(request rate, bytes, slots)`, the sort key for choosing the shard to split when a node holds none. A
-    small rate or size counts as 0.
-    """
+    """Returns the sort key for the shard to share with an empty node. A small rate or size counts as 0."""
     load = shard.load if shard.load >= SMALL_LOAD else 0
     return load, shard.state_bytes if shard.state_bytes >= SMALL_BYTES else 0, shard.slots
 
