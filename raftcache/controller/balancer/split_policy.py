@@ -38,6 +38,10 @@ HOT_SHARE: Final = 1.5
 """A shard is hot if its request rate is at least this many times the mean rate per node. Under even load no shard is
 hot, so a cluster that is busy everywhere is not split.
 """
+FOLLOWER_CPU_SHARE_MAX: Final = 0.25
+"""A follower's node can relieve a hot leader only if it uses at most this share of the leader's CPU time, as under
+reads. Under plain writes it uses over 0.4, and would apply both halves in smaller batches.
+"""
 HOT_WAITS: Final = 3
 """A shard is split by load once it has been hot for this many times `balance.after`. The balancer needs that long to
 move other leaderships off the hot leader's node, which may make the split unnecessary.
@@ -158,19 +162,16 @@ def _data_shards(cluster: ClusterView) -> list[ShardView]:
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
-    """Returns the shards whose request rate is at least `HOT_SHARE` times the mean rate per node. A shard counts only
-    if its leader is busy, and another node uses at most half as much CPU time.
-    """
+    """Returns the shards with `HOT_SHARE` of the requests whose leader is busy, while another node has time."""
     shards = _data_shards(cluster)
-    able = [node.cpu_percent for node in cluster.nodes.values() if node.responsive and node.accepts_replicas]
-    if not able:
-        return []
-    load_min = max(1.0, HOT_SHARE * sum(shard.load for shard in shards) / len(able))
-    cpu_percent_min = max(BUSY_CPU_PERCENT, 2 * min(able))
+    able = {node: view.cpu_percent for node, view in cluster.nodes.items() if view.responsive and view.accepts_replicas}
+    load_min = max(1.0, HOT_SHARE * sum(shard.load for shard in shards) / max(1, len(able)))
     return [
         shard.shard
         for shard in shards
-        if shard.load >= load_min and cluster.nodes[shard.voters[0]].cpu_percent >= cpu_percent_min
+        if shard.load >= load_min
+        and (busy := cluster.nodes[shard.voters[0]].cpu_percent) >= BUSY_CPU_PERCENT
+        and any(used <= busy * (FOLLOWER_CPU_SHARE_MAX if node in shard.voters else 0.5) for node, used in able.items())
     ]
 
 

@@ -198,6 +198,16 @@ def test_hot_shard_is_split_where_its_load_halves_once_that_has_lasted() -> None
     assert "it gets 10684 of 12048 requests/s, and node n2 uses 90% of a core" == job.origin.reason
 
 
+@pytest.mark.parametrize(("nodes", "others_percent", "splits"), [(3, 40, False), (3, 15, True), (6, 40, True)])
+def test_load_that_followers_share_is_split_only_for_other_nodes(nodes: int, others_percent: int, splits: bool) -> None:
+    """If all nodes hold the hot shard, it is split only if nearly all of its work is the leader's."""
+    cluster = Cluster(nodes, None)
+    cluster.loads = spread(30_000, 0, 4096)
+    cluster.nodes = {node: {"cpu_percent": others_percent} for node in cluster.metadata.nodes}
+    cluster.nodes[cluster.metadata.shards[ShardId(1)].replicas[0].node] = {"cpu_percent": 95}
+    assert (splits, []) == (cluster.next_split() is not None, cluster.plan.notices)
+
+
 def test_hot_slot_is_reported_and_not_split() -> None:
     """A shard whose requests go to one slot gets a notice, and no split."""
     cluster = with_hot_shard({100: 10_000})
