@@ -21,7 +21,6 @@ boot_seconds: Callable[[], float] = time.monotonic if _BOOT_CLOCK is None else p
 and CLOCK_MONOTONIC on macOS. It is a bare function rather than a `Clock` for speed: every read from a client's cache
 calls it.
 """
-_gettime_ns: Final[Callable[..., int]] = getattr(time, "clock_gettime_ns", int)  # Windows lacks it, and runs no node.
 
 
 class Clock(Protocol):
@@ -62,8 +61,11 @@ class NodeClock(SystemClock):
     It works only on Linux: Python can read no such clock elsewhere.
     """
 
-    __slots__ = ()
+    __slots__ = ("_read_ns",)
+
+    def __init__(self) -> None:
+        self._read_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
 
     def monotonic_ns(self) -> int:
         """Returns the nanoseconds since the machine booted, including the time for which it was suspended."""
-        return _gettime_ns(_BOOT_CLOCK)
+        return self._read_ns()

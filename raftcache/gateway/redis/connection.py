@@ -27,6 +27,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, SMALL_CALL_BYTES, ClientListener
 from raftcache.gateway.redis.backpressure import RECEIVING_BYTES, InputPermits
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
+from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
@@ -319,7 +320,7 @@ class RedisConnection(ClientSocket):
         parser, client = self._parser, self.client
         client.checked_database = ""
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
-        for _ in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
+        for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self._quitting:
                 return True
             if not client.access.is_current():
@@ -339,7 +340,9 @@ class RedisConnection(ClientSocket):
                 self.active_ns = now_ns
                 if parser.has_input():
                     client.slot_queues.hold()
-                client.start_command(arguments, now_ns)
+                is_light = client.start_command(arguments, now_ns).is_light and len(arguments) <= 3
+                if is_light and (count + 1) % LIGHT_AT_ONCE:
+                    continue
             if self._scheduler.budget.spent():
                 break
         return False

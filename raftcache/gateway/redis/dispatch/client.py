@@ -232,11 +232,13 @@ class RedisClient(ClientState):
         may_deepen = may_deepen and limiter.in_flight < self._throttle_calls // 2
         return len(self._pending) - (self._light_count if may_deepen else 0) < IN_FLIGHT_MAX
 
-    def start_command(self, arguments: list[bytes], now_ns: int) -> None:
+    def start_command(self, arguments: list[bytes], now_ns: int) -> PendingReply:
         """Starts the client's next command. Its reply or error comes from `take_replies` later."""
         if self.tracking is not None:
             self.tracking.on_command(arguments[0])
-        self._start(arguments, self._add_pending(now_ns, arguments))
+        pending = self._add_pending(now_ns, arguments)
+        self._start(arguments, pending)
+        return pending
 
     def _start(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Validates and starts a command whose reply goes to `pending`, or makes it wait for its database."""

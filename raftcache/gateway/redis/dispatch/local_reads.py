@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.gateway.listener import SMALL_CALL_BYTES
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
@@ -24,7 +25,7 @@ from raftcache.gateway.redis.execution.command_table import CommandTable, Requir
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
 from raftcache.gateway.redis.execution.leader_codec import check_leader_call
 from raftcache.gateway.redis.execution.limits import CostMeter
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
@@ -134,9 +135,13 @@ class LocalReads:
                 reader = self._reader = ReplicaReader(engine, read.shard, now_ns, read_index)
             self._budget.charge(1)
             try:
-                while served < len(parts) and not (served and self._budget.spent()):
-                    parts[served].succeed(self._run(reader, read, parts[served]))
+                for part in parts:
+                    replies = self._run(reader, read, part)
+                    part.succeed(replies)
                     served += 1
+                    is_light = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
+                    if not (is_light and served % LIGHT_AT_ONCE) and self._budget.spent():
+                        break
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
                     for key in self._keys_of(part)[:1]:
