@@ -11,6 +11,7 @@ from typing import Final
 from raftcache.errors import RaftCacheError, ScriptNotCached
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import check_leader_call, encode_leader_call
+from raftcache.gateway.redis.protocol.replies import keyword
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.script_cache import ScriptCache
@@ -21,6 +22,7 @@ SHORT_BYTES_MAX: Final = 512
 """A source of up to this size is always sent, which costs no more than looking it up."""
 SENT_MAX: Final = 4096
 """The most scripts that a node remembers as sent. Beyond that, all are forgotten."""
+_EVALS: Final = (b"EVAL", b"EVAL_RO")
 
 
 class ScriptTransfer:
@@ -83,4 +85,4 @@ class ScriptTransfer:
 
 
 def _has_long_source(arguments: list[bytes]) -> bool:
-    return len(arguments) > 2 and len(arguments[1]) > SHORT_BYTES_MAX and arguments[0].upper() in (b"EVAL", b"EVAL_RO")
+    return len(arguments) > 2 and len(arguments[1]) > SHORT_BYTES_MAX and keyword(arguments[0]) in _EVALS
