@@ -283,7 +283,7 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-collections bench-details bench-cold bench-recovery soak: NATIVE ?= 1
+bench bench-collections bench-details bench-cold bench-recovery bench-pairs soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
@@ -296,6 +296,10 @@ bench-collections: native-tree .venv-redis/.installed ## Measure hashes, lists, 
 
 bench-publish: setup ## Write the figures of the last runs of these two into the documents.
 	$(WITH_PLOTS) $(BIN)/python -m benchmarks.report.published
+
+# make bench-pairs OLD=../old/build/native BENCH_ARGS="--only hget-50 celery --slow-pairs 0"
+bench-pairs: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Compare CPU times and p99 with the compiled tree OLD.
+	$(RUN) -m benchmarks.cpu.pairs --old $(abspath $(OLD)) $(BENCH_ARGS)
 
 # make bench-details BENCH_ARGS="--runs 5 --only batches"
 bench-details: native-tree ## Measure batches, transactions, many shards, latency under load and more.

@@ -4,8 +4,8 @@ The speed of a shared machine varies within minutes, by more than most code chan
 samples in alternation. The result is the mean ratio of neighbouring samples, with its 95 % confidence interval. Both
 sides must be the same kind of build, compiled or interpreted.
 
-    --old TREE     compares this tree with another: CPU time per operation, event loop lag, failover, restart, new keys.
-                   It needs valkey-benchmark
+    --old TREE     compares this tree with another: CPU time and p99 of each load, event loop lag, failover, restart, new
+                   keys. `make bench-pairs OLD=TREE` installs the job queues for it. It needs valkey-benchmark
     without it     compares variants of a load in this tree: with and without a session, a TTL, a quota
 """
 
@@ -14,19 +14,22 @@ import contextlib
 import itertools
 import math
 import statistics
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import TypeVar
 
 from benchmarks.load.loader import Requests
 from benchmarks.load.messages import framed
 from benchmarks.measure import prometheus
+from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.systems import BATCH, CALL_SECONDS, GET, PUT, SHARD, Raftcache, raftcache_cluster
-from benchmarks.measure.valkey import RedisEndpoint
-from benchmarks.overview.redis_port import RedisLoad
-from benchmarks.overview.workloads import BY_NAME, PINNED, Workload
+from benchmarks.overview.job_queues import JobQueue
+from benchmarks.overview.redis_port import CALLS_PER_SCRIPT, RedisLoad
+from benchmarks.overview.workloads import BY_NAME, PINNED
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.suite import failures, footprint, lag
 from benchmarks.suite.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, random_requests, unary
@@ -39,13 +42,30 @@ BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_SAMPLE = 100, 8, 400
 """The puts per batch, batches in flight and batches per sample. The puts in flight fit into `limits.session_window`."""
 RESTART_KEYS = 300_000
 NEW_KEYS = 1_000_000
-REDIS_LOADS = {
-    "GET": replace(BY_NAME["get-50"], keys=10_000, seconds=1),
-    "SET": replace(BY_NAME["set-50"], keys=10_000, seconds=1),
-    "HSET": replace(BY_NAME["set-50"], operation="hset", keys=10_000, seconds=1),
-    "EVALSHA": replace(BY_NAME["lua-spread"], seconds=1),
+GRPC_LOADS = {
+    "grpc-get-1": ("get", 1, KEYS, VALUE),
+    "grpc-get-64": ("get", 64, KEYS, VALUE),
+    "grpc-get-256": ("get", 256, KEYS, VALUE),
+    "grpc-put-1": ("put", 1, KEYS, VALUE),
+    "grpc-put-64": ("put", 64, KEYS, VALUE),
+    "grpc-put-16k": ("put", 64, 2_000, bytes(16 << 10)),
 }
+"""The operation, outstanding calls, number of keys and value of each load."""
+REDIS_LOADS = {
+    **{
+        name: BY_NAME[name]
+        for name in ("get-1", "get-50", "get-pipelined", "get-50-writes", "set-1", "set-50", "lua-spread")
+    },
+    "hget-50": replace(BY_NAME["get-50"], operation="hget"),
+    "hset-50": replace(BY_NAME["set-50"], operation="hset"),
+    "redis-call": replace(BY_NAME["set-50"], operation="calls", clients=4),
+}
+JOBS_PER_SAMPLE = {"celery": 100, "rq": 20, "bullmq": 100}
+LOADS = (*GRPC_LOADS, *REDIS_LOADS, *JOBS_PER_SAMPLE)
+LIGHT_LOADS = ("set-1", *JOBS_PER_SAMPLE)
+"""The loads that leave a leader the CPU time to move to their node. They run again with this tree's clients there."""
 
+Sample = TypeVar("Sample")
 Sampler = Callable[[], float]
 """A function that takes one sample and returns its value. Lower is better."""
 
@@ -68,12 +88,20 @@ def compare(what: str, count: int, first: Sampler, second: Sampler) -> None:
     """Takes `count` samples of each side, alternating which goes first, and prints both medians and the ratio second /
     first.
     """
+    _print_ratio(what, _take_pairs(count, first, second))
+
+
+def _take_pairs(count: int, first: Callable[[], Sample], second: Callable[[], Sample]) -> list[tuple[Sample, Sample]]:
     pairs = []
     for number in range(count):
         try:
             pairs.append((first(), second()) if number % 2 else (second(), first())[::-1])
         except InvalidSample as problems:
             say(f"  a pair is left out: {problems}")
+    return pairs
+
+
+def _print_ratio(what: str, pairs: Sequence[tuple[float, float]]) -> None:
     ratio, lo, hi = mean_ratio(pairs)
     medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
     say(f"{what:52} {medians[0]:8.2f} {medians[1]:8.2f}   {ratio:.3f} ({lo:.3f} to {hi:.3f}), {len(pairs)} pairs")
@@ -98,51 +126,60 @@ def cpu_us(
 # --- Two trees ------------------------------------------------------------------------------------------------------
 
 
-def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> None:
-    """Compares two clusters on CPU time per operation, and, if `slow_count` is not 0, on event loop lag and failover
-    time.
-    """
-    loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
-
-    def both(what: str, pairs: int, sample: Callable[..., float], *arguments: object) -> None:
-        compare(what, pairs, partial(sample, old, *arguments), partial(sample, new, *arguments))
-
-    for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
-        what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
-        both(what, count, cpu_us, path, loads[path], outstanding)
-    both(
-        "put of 16 KiB at 64, CPU us",
-        count,
-        cpu_us,
-        PUT,
-        random_requests(new, "put", keys_of(2000), bytes(16 << 10))[1],
-        64,
-    )
-    for name, workload in REDIS_LOADS.items():
-        compare(
-            f"{name} at a follower, 50 clients, CPU us", count, *(_redis_sampler(each, workload) for each in (old, new))
-        )
-    if not slow_count:
-        return
-    both("mean lag of the event loops, puts at 256, ms", slow_count, _lag_ms, loads[PUT])
-    both("kill -9 of the leader to the next write, s", slow_count, _failover_seconds)
+def compare_load(name: str, old: Raftcache, new: Raftcache, count: int, *, at_leader: bool = False) -> None:
+    """Compares the CPU time and the p99 of one of `LOADS`. With `at_leader`, Redis clients of `new` are at its leader."""
+    with _prepared(name, old, at_leader=False) as first, _prepared(name, new, at_leader=at_leader) as second:
+        pairs = _take_pairs(count, partial(_checked, old, first), partial(_checked, new, second))
+    what = f"{name}, the leader has moved" if at_leader else name
+    calls = CALLS_PER_SCRIPT if name == "redis-call" else 1
+    _print_ratio(f"{what}, CPU us", [(one.cpu_us / calls, other.cpu_us / calls) for one, other in pairs])
+    if name not in JOBS_PER_SAMPLE:
+        _print_ratio(f"{what}, p99 ms", [(one.p99_us / 1000, other.p99_us / 1000) for one, other in pairs])
 
 
-def _redis_sampler(system: Raftcache, workload: Workload) -> Sampler:
-    """Prepares `workload` at a follower, and returns a sampler of its CPU time in microseconds."""
-    leader = system.leader_node()
-    follower = next(node for node in system.cluster.nodes if node is not leader)
-    port = int(str(follower.settings["listen.redis"]).rpartition(":")[2])
-    load = RedisLoad(RedisEndpoint(port, system.processes()), workload, PINNED)
-    load.prepare()
+@contextlib.contextmanager
+def _prepared(name: str, system: Raftcache, *, at_leader: bool) -> Iterator[Callable[[], Measurement]]:
+    """Yields a function that takes one sample of a load."""
+    endpoint = system.redis_endpoint(at_leader=at_leader)
+    if name in GRPC_LOADS:
+        operation, outstanding, keys, value = GRPC_LOADS[name]
+        path, requests = PUT if operation == "put" else GET, random_requests(system, operation, keys_of(keys), value)[1]
+        plan = Plan(1, SAMPLE_SECONDS, 0.0, system.cluster.root, lambda _: None)
+        yield partial(unary, system, plan, "", path, requests, outstanding, writes=path == PUT)
+    elif name in REDIS_LOADS:
+        load = RedisLoad(endpoint, replace(REDIS_LOADS[name], keys=10_000, seconds=1), PINNED)
+        load.prepare()
+        yield load.sample
+    else:
+        with endpoint.client() as client:
+            client.flushall()  # An earlier load has left jobs with the same ids.
+        directory = Path(tempfile.mkdtemp(dir=system.cluster.root), name)
+        with contextlib.closing(JobQueue(name, directory, {"REDIS_PORT": str(endpoint.port)})) as queue:
+            sample = partial(queue.sample, JOBS_PER_SAMPLE[name], endpoint.processes)
+            sample()  # The workers have started once this returns.
+            yield sample
 
-    def sample() -> float:
-        measured = load.sample()
-        if measured.problems or system.leader_node() is not leader:
-            raise InvalidSample(measured.problems or "the leader has changed")
-        return measured.cpu_us
 
-    return sample
+def _checked(system: Raftcache, sample: Callable[[], Measurement]) -> Measurement:
+    leader, measured = system.leader_node(), sample()
+    if measured.problems or system.leader_node() is not leader:
+        raise InvalidSample(measured.problems or "the leader has changed")
+    return measured
+
+
+def trees(old: Raftcache, new: Raftcache, loads: Sequence[str], count: int, *, slow_count: int) -> None:
+    """Compares two clusters under `loads`, and, if `slow_count` is not 0, on event loop lag and failover time."""
+    for name in loads:
+        compare_load(name, old, new, count)
+        if name in LIGHT_LOADS:
+            compare_load(name, old, new, count, at_leader=True)
+    if slow_count:
+        puts = random_requests(new, "put", keys_of(KEYS))[1]
+        for what, sample in (
+            ("mean lag of the event loops, puts at 256, ms", partial(_lag_ms, puts=puts)),
+            ("kill -9 of the leader to the next write, s", _failover_seconds),
+        ):
+            compare(what, slow_count, partial(sample, old), partial(sample, new))
 
 
 def _lag_ms(system: Raftcache, puts: Requests) -> float:
@@ -202,6 +239,7 @@ def main() -> None:
     parser.add_argument(
         "--slow-pairs", type=int, default=6, help="pairs of samples for each long measurement (default 6; 0: none)"
     )
+    parser.add_argument("--only", nargs="+", choices=LOADS, default=LOADS, help="the loads for --old (default: all)")
     options = parser.parse_args()
     numbers = itertools.count()
     with scratch_directory(TOP / "build") as scratch:
@@ -218,7 +256,7 @@ def main() -> None:
                 variants(system, options.pairs)
             return
         with filled(options.old.resolve(), KEYS) as old, filled(None, KEYS) as new:
-            trees(old, new, options.pairs, slow_count=options.slow_pairs)
+            trees(old, new, options.only, options.pairs, slow_count=options.slow_pairs)
         if not options.slow_pairs:
             return
         with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:

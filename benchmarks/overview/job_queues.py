@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -20,6 +21,8 @@ from tests.framework.processes.haproxy import haproxy
 from tests.framework.processes.redis_ports import kill_leader, port_of
 
 PROGRAM_FOLDER = Path(__file__).parents[1] / "load"
+BULLMQ_MODULES = Path(sys.prefix).parent / "tests/redis_suites/programs/bullmq/node_modules"
+"""It lies beside this Python's environment, also when the compiled copy runs."""
 WAIT_SECONDS = 120.0
 POLL_SECONDS = 0.05
 KILLS_PER_RUN = 2
@@ -36,7 +39,7 @@ class JobQueue:
         """Starts workers for all cores. `address` has the environment variable that names the server."""
         directory.mkdir(parents=True)
         self._library, self._directory = library, directory
-        self._environment = os.environ | address | {"PYTHONPATH": str(PROGRAM_FOLDER)}
+        self._environment = os.environ | address | {"PYTHONPATH": str(PROGRAM_FOLDER), "NODE_PATH": str(BULLMQ_MODULES)}
         self._processes: list[subprocess.Popen[bytes]] = []
         self._workers = [self._start("work") for _ in range(1 if library == "celery" else os.cpu_count() or 1)]
         self._restarts = 0
@@ -48,6 +51,8 @@ class JobQueue:
             _kill_group(process)
 
     def _command(self, *arguments: object) -> list[str]:
+        if self._library == "bullmq":
+            return ["node", str(PROGRAM_FOLDER / "job_program.mjs"), *map(str, arguments)]
         return [REDIS_LIBRARIES.command, "-m", "job_program", self._library, *map(str, arguments)]
 
     def _start(self, *arguments: object) -> subprocess.Popen[bytes]:

@@ -23,6 +23,8 @@ return count
 CALLS_PER_SCRIPT = 100
 MANY_CALLS = f"for field = 1, {CALLS_PER_SCRIPT} do redis.call('HSET', KEYS[1], field, ARGV[1]) end"
 """A script whose cost is almost all in its calls."""
+SCRIPTS_PER_SAMPLE = 60
+"""A sample of `MANY_CALLS` has a fixed count, because a fixed time would cut off a good part of so few scripts."""
 WINDOW_SECONDS = 3600
 """The rate limiter's window. It outlasts the benchmark, so that the counters show how many scripts ran."""
 COUNT_TOLERANCE = 0.2
@@ -126,7 +128,9 @@ class RedisLoad:
         except LoadFailed as error:
             measurement.problems.append(str(error))
             return measurement
-        measurement.operations = round(report.per_second * workload.seconds)
+        if workload.operation == "calls":
+            measurement.seconds = SCRIPTS_PER_SAMPLE / report.per_second
+        measurement.operations = round(report.per_second * measurement.seconds)
         measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
         if workload.write_share:
             self._gets_per_second = report.per_second
@@ -137,7 +141,8 @@ class RedisLoad:
     def _run(self) -> tuple[ValkeyBenchmarkReport, float]:
         """Runs valkey-benchmark. Returns its report of the measured command, and the SETs per second beside it."""
         workload, port = self._workload, self._endpoint.port
-        shared = ["--duration", workload.seconds, "-r", workload.keys, "-d", workload.value_bytes]
+        length = ["-n", SCRIPTS_PER_SAMPLE] if workload.operation == "calls" else ["--duration", workload.seconds]
+        shared = [*length, "-r", workload.keys, "-d", workload.value_bytes]
         shared += ["--dbnum", self._endpoint.database]
         options = [*shared, "-c", workload.clients, "-P", workload.pipeline]
         sets_per_second = round(self._gets_per_second * workload.write_share / (1 - workload.write_share))
