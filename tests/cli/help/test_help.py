@@ -62,7 +62,7 @@ def test_help_for_a_command_is_its_own_help(words: tuple[str, ...], run: Run) ->
 def test_a_page_has_commands_for_links_and_whole_code_blocks(run: Run) -> None:
     """A pipe gets plain text, whose commands can be copied."""
     text = run("help", "diagnose").stdout
-    assert "\nraftcache dev --detach\nraftcache dev kill n3\n" in text
+    assert "\nraftcache dev --detach --shards 3\nraftcache dev kill n3\n" in text
     assert "(raftcache help metrics-and-events)" in " ".join(text.split())
     assert not re.search(r"\.md|\x1b|…", text)
 
