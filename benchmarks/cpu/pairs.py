@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import itertools
 import math
+import signal
 import statistics
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -272,4 +273,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     main()
