@@ -93,7 +93,7 @@ def check_pages_of(servers: RedisServers) -> int:
     ]
     for machine in machines:
         check_pages(machine)
-    servers.until(lambda: not any(machine.keys_in(GARBAGE) for machine in machines))
+    servers.until(lambda: servers.nodes.caught_up() and not any(machine.keys_in(GARBAGE) for machine in machines))
     return sum(map(check_pages, machines)) // len(list(servers.nodes))
 
 

@@ -70,7 +70,7 @@ def test_a_write_that_never_arrived_is_repeated_in_the_new_shard(kind: str) -> N
     assert_replies(wires)
     servers.release_held()
     assert_applied_once(wires[0])
-    assert 1 not in [shard for shard, _ in servers.by_node[servers.nodes[3]].dispatcher._write_queues]
+    assert 1 not in [shard for shard, *_ in servers.by_node[servers.nodes[3]].dispatcher._write_queues]
 
 
 @pytest.mark.slow
