@@ -40,16 +40,16 @@ from raftcache.storage.state.engine import StateLost
 
 @dataclass(slots=True)
 class ReadIndex:
-    """What the reply to a read tells about the other reads that arrived before it was requested."""
+    """The applied index, shard time and namespace epoch at which a group of reads may run."""
 
     index: Index
     """Any state from this applied index on is fresh enough."""
     shard_time_ms: int
     """The leader's shard time, or 0 if it has sent none."""
     namespaces_epoch: int
-    is_stale: bool
-    machine: StateMachine | None = None
-    """The state machine that was read first. Later reads must not see a rebuilt one, which may be older."""
+    allows_stale: bool
+    first_machine: StateMachine | None = None
+    """The first reader sets it. Later ones must not see a rebuilt state machine, which may be older."""
 
 
 class ReplicaReader:
@@ -68,15 +68,15 @@ class ReplicaReader:
         if replica is None or machine is None or (read_index is None and not replica.is_clock_synced):
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
         self.read_index = read_index
-        self._is_stale = read_index is not None and read_index.is_stale
+        self._allows_stale = read_index is not None and read_index.allows_stale
         self._namespaces_epoch = ANY_EPOCH if read_index is None else read_index.namespaces_epoch
         self._shard_time_ms = replica.clock.now_ms(now_ns)
         if read_index is not None:
-            knows_time = replica.is_clock_synced or self._is_stale
+            knows_time = replica.is_clock_synced or self._allows_stale
             if not knows_time:
                 self._shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
-            read_index.machine = read_index.machine or machine
-            is_fresh = machine is read_index.machine and machine.applied_index >= read_index.index
+            read_index.first_machine = read_index.first_machine or machine
+            is_fresh = machine is read_index.first_machine and machine.applied_index >= read_index.index
             if not is_fresh or (machine.expiring and not knows_time):
                 raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
         self._engine = engine
@@ -113,7 +113,7 @@ class ReplicaReader:
         if (
             replica.stopped
             or (self.read_index is None and not (replica.is_leader and replica.raft.term == self._term))
-            or (replica.raft.log.write_stalled and not (replica.is_leader or self._is_stale))
+            or (replica.raft.log.write_stalled and not (replica.is_leader or self._allows_stale))
             or replica.machine is not self._machine
             or self._engine.pending.closed
             or self._engine.local(replica.shard) is not replica
@@ -134,18 +134,19 @@ class ReplicaReader:
         """Returns the result of a `Get` or `TimeToLive`. Raises: `WrongShard`, `NamespaceNotFound`, `WrongType`."""
         result = self._read(operation, slot, self._shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        entry, is_stale = result.entry, self._is_stale
+        entry, allows_stale = result.entry, self._allows_stale
         if entry is not None:
-            needs_entry = entry.sliding_ms > 0 and type(operation) is Get and (is_stale or needs_renewal(entry))
+            needs_entry = entry.sliding_ms > 0 and type(operation) is Get and (allows_stale or needs_renewal(entry))
         else:
             self._check_complete()
-            needs_entry = self._machine.read_hid_expired_key and not is_stale
-        if self._has_advanced() or needs_entry:
+            needs_entry = self._machine.read_hid_expired_key and not allows_stale
+        self._note_read()
+        if needs_entry:
             self.is_snapshot = False
         return result
 
     def _check_complete(self) -> None:
-        if self._is_stale and self._replica.staleness.caught_up_ns is None:
+        if self._allows_stale and self._replica.staleness.caught_up_ns is None:
             raise Unavailable(f"this node cannot tell yet whether it is missing keys of shard {self._replica.shard}")
 
     def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
@@ -190,8 +191,7 @@ class ReplicaReader:
         """
         page = self.peek(page_key, PAGES)
         # The key is checked last, because the shard may apply entries while either read waits for the disk.
-        if self._has_advanced():
-            self.is_snapshot = False
+        self._note_read()
         if not self.is_snapshot and self._unchanged is not owner:
             current = self.peek(owner.key, namespace)
             if current is None or current.mod_revision != owner.mod_revision:
@@ -228,8 +228,7 @@ class ReplicaReader:
         """
         result = self._read(operation, SHARD_WIDE, self._shard_time_ms if hide_due else 0)
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
-        if self._has_advanced():
-            self.is_snapshot = False
+        self._note_read()
         return result, self._machine.table.work_bytes - self._work_before_read
 
     def key_set_tag(self, namespace: int) -> bytes:
@@ -242,15 +241,13 @@ class ReplicaReader:
         namespaces = self._machine.namespaces
         if refusal := namespaces.refusal(namespace):
             raise error_from_reason(refusal.reason, refusal.message, definite=True)
-        if self._has_advanced():
-            self.is_snapshot = False
+        self._note_read()
         return namespaces.key_set_tag_of(namespace)
 
     def is_stored(self, key: bytes, namespace: int) -> bool:
         """Returns whether the shard has a record of `key`, even an expired one."""
         entry = self.peek(key, namespace)
-        if self._has_advanced():
-            self.is_snapshot = False
+        self._note_read()
         return entry is not None
 
     def new_collection_id(self) -> bytes:
@@ -277,14 +274,14 @@ class ReplicaReader:
                 return result
             self.wait_for_pages()
 
-    def _has_advanced(self) -> bool:
-        """Returns whether the state may have changed since the last call."""
+    def _note_read(self) -> None:
+        """Clears `is_snapshot` if the state has changed since the last read, or is in the middle of an atomic command."""
         machine = self._machine
-        if self._index == machine.applied_index and self._pauses == machine.pauses:
-            return machine.mid_command
-        moved = self._index >= 0 or machine.mid_command
-        self._index, self._pauses, self._unchanged = machine.applied_index, machine.pauses, None
-        return moved
+        has_changed = self._index != machine.applied_index or self._pauses != machine.pauses
+        if machine.mid_command or (has_changed and self._index >= 0):
+            self.is_snapshot = False
+        if has_changed:
+            self._index, self._pauses, self._unchanged = machine.applied_index, machine.pauses, None
 
     def _stop_replica(self, error: Exception) -> Unavailable:
         """Reports that the replica's state cannot be read because of `error`, and returns the error for the caller."""

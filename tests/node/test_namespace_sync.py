@@ -9,7 +9,7 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import NamespaceChanged, Overloaded, PreconditionFailed, Unavailable
+from raftcache.errors import NamespaceChanged, Overloaded, PreconditionFailed, PutResultsDiffer, Unavailable
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
@@ -219,7 +219,7 @@ def test_a_conversion_ends_the_commands_that_need_one_shard(monkeypatch: pytest.
 
 @pytest.mark.slow
 def test_merged_puts_keep_their_epoch_when_they_are_repeated_singly() -> None:
-    """They are repeated because the quota admits only some of them."""
+    """They are repeated because the leader reports that their results differ."""
     scene = Scene("sharded")
     scene.convert()
     scene.admin("change", NAME, NamespaceChange(keys_max=2))
@@ -228,7 +228,9 @@ def test_merged_puts_keep_their_epoch_when_they_are_repeated_singly() -> None:
     def record(call: Any) -> bool:
         requests = decode_requests(call.payload, 0)[1] if call.kind == FORWARD.number else []
         epochs.extend(each.namespaces_epoch for each in requests if isinstance(each.operation, Put))
-        return False
+        if is_merged := any(isinstance(each.operation, PutMany) for each in requests):
+            call.answer(PutResultsDiffer("retry each by itself"))
+        return is_merged
 
     scene.nodes.hold_calls = record
     assert [True, False, False] == [reply == b"OK" for reply in wire.pipeline("SET a 1", "SET b 1", "SET c 1")]

@@ -340,8 +340,8 @@ class RedisConnection(ClientSocket):
                 self.active_ns = now_ns
                 if parser.has_input():
                     client.slot_queues.hold()
-                is_light = client.start_command(arguments, now_ns).is_light and len(arguments) <= 3
-                if is_light and (count + 1) % LIGHT_AT_ONCE:
+                is_cheap = client.start_command(arguments, now_ns).is_light and len(arguments) <= 3
+                if is_cheap and (count + 1) % LIGHT_AT_ONCE:
                     continue
             if self._scheduler.budget.spent():
                 break

@@ -210,8 +210,8 @@ class PendingWrites:
             return False
         raft, settings = self._raft, self._settings.raft
         # Gates cannot hold back what is in flight, so a long round trip allows more entries, but no more bytes.
-        is_light = raft.applied == raft.commit and raft.uncommitted_bytes < settings.entry_bytes_max
-        limit = self._limit.batches if is_light else settings.batches_in_flight_max
+        keeps_up = raft.applied == raft.commit and raft.uncommitted_bytes < settings.entry_bytes_max
+        limit = self._limit.batches if keeps_up else settings.batches_in_flight_max
         return len(self._proposed) < limit or sum(term == raft.term for _, term in self._proposed) < limit
 
     def _has_next(self) -> bool:

@@ -38,8 +38,8 @@ STEPS_MAX: Final = 64
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
 
 
-class _TooLong(Exception):
-    """The commands need more than one turn."""
+class _NeedsExecutor(Exception):
+    """The commands may need more than one turn."""
 
 
 class _ReadGroup(Sender):
@@ -54,8 +54,8 @@ class _ReadGroup(Sender):
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
         sent = self.request
         sent.token = None  # The cycle would be left to the garbage collector.
-        is_stale = sent.consistency is Consistency.STALE
-        read_index = ReadIndex(reply.index, sent.shard_time_ms, sent.namespaces_epoch, is_stale)
+        allows_stale = sent.consistency is Consistency.STALE
+        read_index = ReadIndex(reply.index, sent.shard_time_ms, sent.namespaces_epoch, allows_stale)
         for read in self.reads:
             if isinstance(reply.result, CheckUnchangedResult):
                 self._ready.append((read, read_index, 0))
@@ -139,8 +139,8 @@ class LocalReads:
                     replies = self._run(reader, read, part)
                     part.succeed(replies)
                     served += 1
-                    is_light = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
-                    if not (is_light and served % LIGHT_AT_ONCE) and self._budget.spent():
+                    is_cheap = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
+                    if not (is_cheap and served % LIGHT_AT_ONCE) and self._budget.spent():
                         break
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
@@ -148,7 +148,7 @@ class LocalReads:
                         reader.request(key, read.namespace)
                 raise
         except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
-            if not isinstance(error, (RaftCacheError, _TooLong)):
+            if not isinstance(error, (RaftCacheError, _NeedsExecutor)):
                 self._env.limiter.on_bug(error)
             self._drop_reader()
             if not served:
@@ -160,8 +160,9 @@ class LocalReads:
         read.owner.on_finished(read.slot)
 
     def _run(self, reader: ReplicaReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
-        """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `_TooLong`."""
-        client, fast_path, operation = read.client, part.fast_path, fast_path_operation(part, read.namespace)
+        """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `_NeedsExecutor`."""
+        client, fast_path = read.client, part.fast_path
+        operation = read.operation if part is read else fast_path_operation(part, read.namespace)
         is_tracking = bool(self._context.tracking) and client in self._context.tracking
         if fast_path is not None and operation is not None:
             result = reader.read_key(operation, read.routed_slot)
@@ -177,7 +178,7 @@ class LocalReads:
             replies = [self._run_command(view, position) for position in range(len(part.commands))]
             hits, misses, ttl_ms = view.hits, view.misses, view.ttl_ms
         if not reader.is_snapshot:
-            raise NotLeader("the read must wait for a log entry")
+            raise Unavailable("the read must wait for a log entry")
         self._env.stats.count_lookups(read.namespace, hits=hits, misses=misses)
         if is_tracking and ttl_ms:
             self._context.tracker.on_ttl_read(client, part.commands, ttl_ms)
@@ -187,7 +188,7 @@ class LocalReads:
         commands, view.position = view.call.commands, position
         is_on_keys = self._table.find(commands[position]).needs is RequiredRight.KEYS
         if not is_on_keys or len(commands) > AT_ONCE_MAX or (position and self._budget.spent()):
-            raise _TooLong
+            raise _NeedsExecutor
         reply = self._table.run(view, commands[position])
         if isinstance(reply, SteppedReply):
             steps = reply.steps
@@ -196,7 +197,7 @@ class LocalReads:
                     next(steps)
                     if self._budget.spent():
                         break
-                raise _TooLong
+                raise _NeedsExecutor
             except StopIteration as end:
                 reply = end.value
             except CommandError as error:

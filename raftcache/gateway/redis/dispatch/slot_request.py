@@ -118,12 +118,13 @@ class SlotRequest:
         self.merged_max = MERGED_MAX
         """The most parts of a merged request that includes this one. With 1 it is sent by itself."""
         self.is_light = False
+        """See `PendingReply.is_light`."""
         self.is_bulk = False
         """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
         self.read_index: ReadIndex | None = None
-        """Set in the last part of a merged read that was served in part, until the rest is sent again."""
+        """The read index that requeued reads keep. Only the last of them holds it, so that no newer read gets it."""
         self.timed_out = False
         """Whether the request must fail unsent, because another request of its client has timed out."""
 

@@ -1,4 +1,4 @@
-"""Defines what a Redis command is, and runs the commands of one slot atomically at the slot's leader.
+"""Defines what a Redis command is, and runs the commands of one slot atomically.
 
 The leader runs the commands in memory, on the keys of its own state machine. It proposes the changes of all commands
 that waited for a slot as one commit, on the condition that the keys which they read are unchanged. Nothing here knows

@@ -7,7 +7,7 @@ Rules of this file:
   whole batch is committed or confirmed.
 - A batch is bounded by its calls, its memory and its time. The calls that do not fit return to the head of the queue.
 - A batch may run while earlier ones of its slot commit. Their keys are *busy* for the whole run. A call that reads a
-  busy key is held back until that commit has ended. After a second time it is *exclusive*: its batch overlaps no other.
+  busy key is held back until that commit has ended. After a second time, its batch overlaps no other.
 - A retried call is alone in its batch and always commits, because only the log knows whether an earlier attempt did,
   and with which replies.
 """
@@ -72,14 +72,15 @@ class CallBatch:
         self.busy_keys: set[bytes] | None = None
         """The keys that later batches must not read, or None while no later one may begin."""
         self.held: deque[RunningCall] = deque()
-        """The calls that wait for this batch to end. After that, it is `queue` itself."""
+        """The calls that wait for this batch to end."""
+        self.has_ended = False
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
         self.finished: list[RunningCall] = []
         """The calls that have run to their end on `view`, in order."""
         self.view: BatchView | None = None
         """The slot's keys with the uncommitted writes of the finished calls applied, or None before the calls run."""
-        self.has_read_index = False
+        self.is_fresh = False
         """Whether the replica's state is known to hold every write that was acknowledged before the calls arrived."""
         self.read_index: ReadIndex | None = None
         """The read index that a read-only call has brought along, with which it also runs at a follower."""
@@ -106,7 +107,7 @@ class CallBatch:
         calls.append(queue.popleft())
         if not calls[0].alone:
             while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
-                if self.earlier and queue[0].is_exclusive:
+                if self.earlier and queue[0].forbids_overlap:
                     break
                 calls.append(queue.popleft())
 
@@ -121,8 +122,9 @@ class CallBatch:
         """Makes the running call begin again when the earlier batch whose keys it needs has ended."""
         run = self.unfinished.popleft()
         run.reset()
-        run.is_exclusive, run.was_held = run.was_held, True
-        next(each for each in self.earlier if each.busy_keys is view.awaited_keys).held.append(run)
+        run.forbids_overlap, run.was_held = run.was_held, True
+        awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)
+        (self.queue if awaited.has_ended else awaited.held).append(run)
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
         """Returns whether the batch has reached a limit. Its first call always runs, so that it makes progress."""
@@ -176,7 +178,7 @@ class CallBatch:
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
         if needs_stamps or changes or self.latch is not None:
             return self.commit_of(view.seen(), changes, stamped=needs_stamps, key_set=view.key_set)
-        if not (view.stored or view.key_set) or (self.has_read_index and view.reader.is_snapshot):
+        if not (view.stored or view.key_set) or (self.is_fresh and view.reader.is_snapshot):
             return None
         return CheckUnchanged(view.seen(), self.namespace, key_set=view.key_set)
 

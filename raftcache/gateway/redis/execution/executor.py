@@ -1,4 +1,4 @@
-"""Runs leader calls at the leader of their slot, in batches, under optimistic concurrency control.
+"""Runs leader calls in batches, under optimistic concurrency control. One that only reads may run at any replica.
 
     calls that may write   queue of the slot ─► run as a batch ─┬─ a change ──► `OptimisticCommit` ─┬─► responses
                                                   ▲             └─ no change ─► `CheckUnchanged` ───┤
@@ -120,7 +120,7 @@ class CallExecutor:
         run = RunningCall(gateway, call, done)
         if call.stamp is None:
             batch = CallBatch(call, deque([run]), holds_slot=False)
-            batch.read_index, batch.has_read_index = read_index, read_index is not None
+            batch.read_index, batch.is_fresh = read_index, read_index is not None
             self._make_due(batch)
         else:
             self._enqueue(run)
@@ -135,7 +135,7 @@ class CallExecutor:
 
     def _maybe_start_batch(self, batches: list[CallBatch], queue: deque[RunningCall]) -> None:
         """Starts the next batch of a slot, if calls wait and the `batches` in progress allow it."""
-        if queue and not (batches and (batches[-1].busy_keys is None or queue[0].is_exclusive)):
+        if queue and not (batches and (batches[-1].busy_keys is None or queue[0].forbids_overlap)):
             if len(batches) < BATCHES_PER_SLOT_MAX:
                 batches.append(CallBatch(queue[0].call, queue))
                 self._make_due(batches[-1])
@@ -211,11 +211,11 @@ class CallExecutor:
         view = batch.view
         if view is None and not batch.unfinished:
             batch.earlier = self._batches_of_slot(batch)[:-1]
-            if batch.earlier and batch.queue[0].is_exclusive:
+            if batch.earlier and batch.queue[0].forbids_overlap:
                 self._end(batch)
                 return
             batch.take_calls()
-        if view is None and batch.unfinished[0].call.stamp is None and not batch.has_read_index:
+        if view is None and batch.unfinished[0].call.stamp is None and not batch.is_fresh:
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
             self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
@@ -263,7 +263,7 @@ class CallExecutor:
             operation.check(self._gateway.limits)
         self._request(batch, operation)
         batch.earlier = []
-        if batch.latch is None and not any(run.is_exclusive for run in batch.finished):
+        if batch.latch is None and not any(run.forbids_overlap for run in batch.finished):
             batch.busy_keys = set(view.changed if batch.is_committing else view.stored)
             self._maybe_start_batch(self._batches_of_slot(batch), batch.queue)
 
@@ -278,7 +278,7 @@ class CallExecutor:
             raise run.failure
         call, now_ns = run.call, self._gateway.clock.monotonic_ns()
         if now_ns >= call.deadline_ns:
-            raise DeadlineExpired(f"the deadline passed before the commands had run at the leader of slot {call.slot}")
+            raise DeadlineExpired(f"the deadline passed before the commands on slot {call.slot} had run")
         if run.view is None and shared.busy_keys:
             run.check_keys(self._table, shared)
         view = run.view or run.begin(shared)
@@ -397,7 +397,7 @@ class CallExecutor:
         result, view = reply.result, batch.view
         if not isinstance(result, (CommitResult, CheckUnchangedResult)):
             raise failure_of(reply) or RaftCacheError(BUG)
-        was_fresh, batch.has_read_index = batch.has_read_index, True
+        was_fresh, batch.is_fresh = batch.is_fresh, True
         if not batch.finished:
             # The batch has got its read index, or its latch.
             return True
@@ -425,7 +425,7 @@ class CallExecutor:
             batch.earlier, batch.busy_keys = [], None
             return True
         for run in reversed(batch.unfinished):
-            run.is_exclusive = True
+            run.forbids_overlap = True
             batch.held.appendleft(run)
         self._end(batch)
         return False
@@ -486,7 +486,7 @@ class CallExecutor:
         batches = self._batches_of_slot(batch)
         batches.remove(batch)
         batch.queue.extendleft(reversed(batch.held))
-        batch.held = batch.queue
+        batch.has_ended = True
         self._maybe_start_batch(batches, batch.queue)
         if batch.holds_slot and not batches:
             del self._batches[batch.shard, batch.slot, batch.namespace]

@@ -20,7 +20,7 @@ from raftcache.time_budget import SharedBudget
 AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 LIGHT_AT_ONCE: Final = 8
-"""So many light commands of a pipeline are one step, because reading the clock costs a tenth of one."""
+"""The number of cheap commands between two readings of the clock. A reading adds some percent to such a command."""
 LONG_KEY_BYTES: Final = 4 << 10
 LONG_AT_ONCE_MAX: Final = 8
 """The number of arguments that are processed in one step if a key is longer than `LONG_KEY_BYTES`. It is small because

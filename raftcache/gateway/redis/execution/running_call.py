@@ -36,7 +36,8 @@ class RunningCall:
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
         self.was_held = False
         """Whether the call has had to wait for a busy key (see `batch`)."""
-        self.is_exclusive = False
+        self.forbids_overlap = False
+        """Whether its batch must be the only one of the slot, so that other calls cannot starve it."""
         self.view: SlotView | None = None
         """The view on which the commands are running, or None before and after a run."""
         self.replies: list[bytes] = []
