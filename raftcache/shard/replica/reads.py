@@ -8,7 +8,7 @@ Rules of this file:
 - Thesis §6.4: all waiting reads share one *round*, in which a leader sends heartbeats and a follower asks its leader.
   Reads that arrive meanwhile wait for the next round. A read is served when its read index is applied, never earlier;
 - a follower judges expiry by the time that the leader sent with the read index, never by its own estimate;
-- a follower redirects its reads to the leader if it is behind, or if they have waited for a whole tick;
+- a follower redirects its reads to the leader if it is behind, or if they have waited for a whole tick and round trip;
 - a stale read takes the state as it is, and reports how old that may be. It never calls a key absent that the replica
   may just not have received yet;
 - a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
@@ -27,7 +27,7 @@ from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
-from raftcache.shard.replica.in_flight_limit import InFlightLimit
+from raftcache.shard.replica.in_flight_limit import BATCHES_MAX, InFlightLimit
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -57,6 +57,7 @@ FOLLOWER_LAG_ENTRIES_MAX: Final = 64
 """A follower serves linearizable reads only while at most this many committed entries wait to be applied. A healthy
 follower lags only by the few entries that its leader has in flight.
 """
+assert FOLLOWER_LAG_ENTRIES_MAX >= 2 * BATCHES_MAX
 ROUND_TRIP_STEP_NS: Final = 250_000
 """The round trip for which `read_rounds_in_flight_max` rounds are enough. It is a few times the CPU time of a round."""
 _PARKED: Final = -1
@@ -115,7 +116,8 @@ class PendingReads:
         self._wake = wake
         self._next_context = STALENESS_CONTEXT + 1
         self._context_at_tick = self._next_context
-        """The value of `_next_context` at the last tick. Rounds with a lower number began before that tick."""
+        """The value of `_next_context` at the last check in `tick`. Rounds with a lower number began before it."""
+        self._round_trip_ns = self._next_check_ns = 0
         self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
         """The context number and start time of the one round whose latency is being measured."""
 
@@ -195,7 +197,8 @@ class PendingReads:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
             elif read_state.context == self._timed_round[0]:
-                self._observer.confirmed(now_ns - self._timed_round[1])
+                self._round_trip_ns = now_ns - self._timed_round[1]
+                self._observer.confirmed(self._round_trip_ns)
                 self._limit.on_round_trip(began_ns=self._timed_round[1], now_ns=now_ns)
             reads = self._rounds.pop(read_state.context, None)
             if reads:
@@ -207,6 +210,10 @@ class PendingReads:
         """Redirects all of a follower's waiting linearizable reads to the leader if one has waited a whole tick for its
         read index or for entries. The follower then accepts no linearizable reads for an election timeout.
         """
+        if now_ns < self._next_check_ns:
+            return
+        # A distant leader's response takes more than a tick, and sending the read there would take even longer.
+        self._next_check_ns = now_ns + min(self._round_trip_ns * 5 // 4, self._backoff_ns // 4)
         oldest = self._confirmed[0][0].context if self._confirmed else next(iter(self._rounds), self._next_context)
         if oldest < self._context_at_tick and self._raft.role is not RaftRole.LEADER:
             self._backoff_until_ns = now_ns + self._backoff_ns

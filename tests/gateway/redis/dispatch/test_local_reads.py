@@ -1,6 +1,7 @@
 """Read-only commands run at the replica of the client's node, and are still linearizable."""
 
 import random
+from collections import deque
 from dataclasses import replace
 
 import pytest
@@ -104,6 +105,25 @@ def test_a_build_that_reuses_a_read_index_is_caught() -> None:
     """The simulator seldom delays a response for long enough."""
     with broken("local_read_reuses_index"), pytest.raises(AssertionError, match="new"):
         test_a_read_joins_no_read_index_that_was_requested_before_it()
+
+
+def test_a_follower_goes_on_serving_when_a_round_trip_is_longer_than_a_tick() -> None:
+    """A round trip takes a tick and a half, so every other read waits through two ticks."""
+    servers, follower, wire = at_follower()
+    nodes, in_transit, sent = servers.nodes, [[], []], 0
+    for step in range(1, 120):
+        if len(wire._replies) == sent:
+            wire.send("HGET h f")
+            sent += 1
+        for node in nodes:
+            node.run_alone()
+            node.clock.advance_ns(nodes.settings.raft.tick_ns // 4)
+            if step % 4 == 0:
+                node.engine.tick()
+        in_transit.append(list(nodes.mail))
+        nodes.mail = deque(in_transit.pop(0))
+        nodes.deliver_mail()
+    assert (0, [b"old"] * 15) == (follower.engine.pending.read_counts.redirected, wire._replies[:15])
 
 
 def test_a_follower_that_has_not_applied_the_read_index_does_not_serve() -> None:
