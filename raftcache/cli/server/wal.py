@@ -76,7 +76,9 @@ def log(
 
 
 def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> Iterator[tuple[int, str, "LogEntry"]]:
-    """Yields (shard, status, entry) for the indexes in `wanted`. Raises: `CliError` if the log has no such shard."""
+    """Yields (shard, status, entry) for the indexes in `wanted`. The status is `committed`, `unknown`, or `remnant`
+    for an entry after damage. Raises: `CliError` if the log has no such shard.
+    """
     logs = [each for each in found.logs.values() if shard in (None, each.shard)]
     if shard is not None and not logs:
         raise CliError(f"this log has no replica of shard {shard}", code=ExitCode.NOT_FOUND)

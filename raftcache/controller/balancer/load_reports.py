@@ -36,7 +36,7 @@ class ShardLoad(NamedTuple):
     live_voters: list[NodeId]
     """The nodes whose voters are in sync, with the leader's own node first."""
     sent: int = 0
-    """The requests of clients that all nodes have sent to the leader's replica so far."""
+    """The number of client requests that have reached this leader so far, from any node including its own."""
     sent_by_voters: tuple[int, ...] = ()
     """The part of `sent` from each of `live_voters`."""
 

@@ -304,7 +304,7 @@ class _Planner:
             yield None
 
     def follow_senders(self) -> Decisions:
-        """Yields changes of preferred leaders to the nodes that send most of their requests, which saves those a hop."""
+        """Yields decisions that make the node which sends most of a shard's requests its preferred leader."""
         for shard in sorted([each for each in self._shards if each.sender_may_lead], key=lambda each: -each.load):
             source, target = shard.voters[0], shard.sender
             if target is None or target not in shard.voters[1:] or shard.shard == CATALOG_SHARD:

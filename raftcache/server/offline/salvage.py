@@ -331,7 +331,7 @@ class _CheckpointSalvage:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns the key in `_expected` against which `slot` is checked."""
+        """Returns `slot` if its own totals are in `_expected`, and otherwise `UNLISTED_SLOTS`."""
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, cast
 
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import (
     Contended,
     DatabaseKindChanged,
@@ -75,7 +75,6 @@ class Dispatcher(SenderContext):
         env = services.env
         self.scripts: ScriptTransfer = ScriptTransfer(env)
         self._gateway = env.gateway
-        self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
         self._now_ns = 0
         """The monotonic time at the start of the current event-loop iteration."""
@@ -184,7 +183,7 @@ class Dispatcher(SenderContext):
                     self._send_attempt(slot_request, slot_request.sender)
 
     def _queue_write(self, slot_request: SlotRequest) -> None:
-        """Queues a write for a sequence number."""
+        """Adds a write to the queue in which it waits for a sequence number."""
         key = slot_request.write_queue_key()
         queue = self._write_queues.get(key)
         if queue is None:

@@ -249,13 +249,14 @@ class SenderContext:
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         self.services = services
         self.env: RedisEnv = services.env
+        self._timeout_ns: int = services.env.settings.deadline_ms * NS_PER_MS
         self.tracker: Tracker = tracker
         self.tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
 
     def deadline_of(self, slot_request: SlotRequest) -> int:
         """Returns the monotonic time at which a routed request times out."""
-        return slot_request.begun_ns + self.env.settings.deadline_ms * NS_PER_MS
+        return slot_request.begun_ns + self._timeout_ns
 
     def consistency_of(self, slot_request: SlotRequest) -> Consistency:
         """Returns how fresh the state must be that a request sees."""

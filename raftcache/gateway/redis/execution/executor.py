@@ -103,7 +103,7 @@ class CallExecutor:
         self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
-        """The batches in progress by shard, slot and namespace, oldest first. Those of one list share their queue."""
+        """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
         self._due: list[CallBatch] = []
         self._requests: list[Request] = []
         self._turn_bytes = 0
@@ -135,10 +135,12 @@ class CallExecutor:
 
     def _maybe_start_batch(self, batches: list[CallBatch], queue: deque[RunningCall]) -> None:
         """Starts the next batch of a slot, if calls wait and the `batches` in progress allow it."""
-        if queue and not (batches and (batches[-1].busy_keys is None or queue[0].forbids_overlap)):
-            if len(batches) < BATCHES_PER_SLOT_MAX:
-                batches.append(CallBatch(queue[0].call, queue))
-                self._make_due(batches[-1])
+        if not queue or len(batches) >= BATCHES_PER_SLOT_MAX:
+            return
+        if batches and (batches[-1].busy_keys is None or queue[0].forbids_overlap):
+            return
+        batches.append(CallBatch(queue[0].call, queue))
+        self._make_due(batches[-1])
 
     def _batches_of_slot(self, batch: CallBatch) -> list[CallBatch]:
         """Returns the batches that share the queue of `batch`, including itself."""
