@@ -68,8 +68,6 @@ class ReplicaStatus(Struct, kw_only=True):
     state_bytes: int
     pinned_bytes: dict[int, int]
     """The bytes that the replica holds of each pinned namespace that has keys there, by the namespace's number."""
-    requests_per_second: int
-    """The recent rate of the requests that the replica receives."""
     stopped: str
     """Why the replica has stopped, or "" if it runs."""
     log_incomplete: str
@@ -127,6 +125,8 @@ class NodeStatus(Struct, kw_only=True):
     """Whether the node's memory use has passed 80 % of the level at which it refuses writes."""
     cpu_percent: int
     """The recent CPU use of the node's process, in per cent of one core."""
+    hot_slot: int | None
+    """The slot with over half of the operations that the node's replicas have received recently, if there is one."""
     write_refusal: str
     """Why the node refuses writes for lack of disk space or memory, or "" if it accepts them."""
     disk_full: bool
@@ -203,6 +203,7 @@ def node_status(
         free_bytes=engine.space_guard.free_bytes(),
         memory_short=5 * (env.memory_free() - reserve) < env.settings.limits.memory_bytes_max - reserve,
         cpu_percent=engine.load_reporter.cpu_percent,
+        hot_slot=_hot_slot(engine),
         write_refusal=engine.space_guard.write_refusal,
         disk_full=bool(engine.space_guard.disk_low),
         log_damage=engine.log_repair.problem,
@@ -223,6 +224,14 @@ def node_status(
     )
 
 
+def _hot_slot(engine: Engine) -> int | None:
+    samples: dict[int, int] = {}
+    for replica in engine.replicas.values():
+        samples.update(replica.slot_sampler.samples())
+    top = max(samples, key=samples.__getitem__, default=None)
+    return top if top is not None and 2 * samples[top] > sum(samples.values()) else None
+
+
 def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
     raft, configuration = replica.raft, replica.raft.configuration
     log_incomplete = engine.log_refill.problem(replica)
@@ -241,7 +250,6 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         keys=replica.machine.key_count if replica.machine is not None else -1,
         state_bytes=replica.space.state_bytes,
         pinned_bytes=_pinned_bytes(replica),
-        requests_per_second=engine.load_reporter.request_rates.get(replica.replica_id, 0),
         stopped=replica.stopped,
         log_incomplete=log_incomplete,
         replaying=replica.is_replaying and raft.promotable(),

@@ -7,7 +7,7 @@ quiesced Raft group.
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.clock import NS_PER_MS
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -22,7 +22,7 @@ from raftcache.shard.state.snapshots import SnapshotTransfers
 STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
 USAGE_EVERY_TICKS = 300
-"""Ticks (30 s) over which the CPU use and request rates are averaged, so that a burst has little effect."""
+"""Ticks (30 s) over which the CPU use is averaged, so that a burst has little effect."""
 
 
 class ShardLoad(NamedTuple):
@@ -99,10 +99,7 @@ class LoadReporter:
         self._stopped_ms: dict[ReplicaId, int] = {}
         self.cpu_percent = 0
         """The CPU time that the process used in the last `USAGE_EVERY_TICKS`, in per cent of one core."""
-        self.request_rates: dict[ReplicaId, int] = {}
-        """The requests per second that each replica received in the last `USAGE_EVERY_TICKS`."""
         self._measured_ns, self._cpu_ns = env.clock.monotonic_ns(), env.cpu_ns()
-        self._requests: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
         """Updates the measurements. Delay from the process's own CPU use does not count as event-loop lag: moving a
@@ -124,16 +121,11 @@ class LoadReporter:
             self._measure_usage()
 
     def _measure_usage(self) -> None:
-        """Sets `cpu_percent` and `request_rates` to the averages since the last call."""
+        """Sets `cpu_percent` to the average since the last call."""
         now_ns, cpu_ns = self._env.clock.monotonic_ns(), self._env.cpu_ns()
         passed_ns = max(1, now_ns - self._measured_ns)
-        requests = {number: replica.requests_received for number, replica in self._registry.replicas.items()}
         self.cpu_percent = 100 * (cpu_ns - self._cpu_ns) // passed_ns
-        self.request_rates = {
-            number: max(0, count - self._requests.get(number, 0)) * NS_PER_SECOND // passed_ns
-            for number, count in requests.items()
-        }
-        self._measured_ns, self._cpu_ns, self._requests = now_ns, cpu_ns, requests
+        self._measured_ns, self._cpu_ns = now_ns, cpu_ns
 
     def report(self) -> LoadReport:
         env, registry, network = self._env, self._registry, self._env.network

@@ -57,7 +57,7 @@ def find_problems(
         found.extend(_node_findings(node, metadata.display_name(node), status))
     found.extend(_link_findings(metadata, info))
     found.extend(_slow_disk_findings(metadata, statuses))
-    found.extend(_pinned_findings(metadata, info, statuses, reports))
+    found.extend(_pinned_findings(metadata, info, statuses))
     found.extend(_job_findings(metadata, statuses))
     found.extend(_cluster_findings(metadata, info))
     found.extend(_backup_findings(metadata.backup_status, now_ms))
@@ -283,9 +283,7 @@ def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[N
     return [statuses[replica.node] for replica in shard.replicas if replica.node in statuses]
 
 
-def _pinned_findings(
-    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses
-) -> Iterator[Finding]:
+def _pinned_findings(metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses) -> Iterator[Finding]:
     """Yields notices for pinned namespaces that are close to using up a node's disk space or memory, or their leader's
     CPU. More nodes would not help, because a pinned namespace lies in one shard.
     """
@@ -296,18 +294,12 @@ def _pinned_findings(
     names = {each.number: each.name for each in pinned if each.eviction in (Eviction.NONE, Eviction.TTL)}
     for node, status in statuses.items():
         yield from _pinned_space_findings(names, node, metadata.display_name(node), status)
-    shards = [shard for shard in info.shards if shard.ranges]
-    rates = {each.shard: reports[each.leader].requests_per_second for each in shards if each.leader in reports}
-    total = sum(rates.values())
-    for shard in shards:
-        leader, rate = statuses.get(shard.leader_node), rates.get(shard.shard, 0)
-        # Sharded namespaces load all shards alike, so only twice the average of the others points to a pinned one.
-        stands_out = rate > 0 and rate * (len(rates) - 1) >= 2 * (total - rate)
-        if leader is None or leader.cpu_percent < BUSY_CPU_PERCENT or not stands_out:
+    for shard in info.shards:
+        leader = statuses.get(shard.leader_node)
+        if leader is None or leader.cpu_percent < BUSY_CPU_PERCENT or (slot := leader.hot_slot) is None:
             continue
-        if held := [
-            each.name for each in pinned if any(lo <= pinned_slot(each.number) < hi for lo, hi in shard.ranges)
-        ]:
+        held = [each.name for each in pinned if pinned_slot(each.number) == slot]
+        if held and any(lo <= slot < hi for lo, hi in shard.ranges):
             text = (
                 f"pinned namespace {' or '.join(held)} nears the CPU of node {metadata.display_name(shard.leader_node)}, "
                 f"which leads its shard {shard.shard} and uses {leader.cpu_percent} % of a core"

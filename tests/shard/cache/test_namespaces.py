@@ -379,10 +379,12 @@ def test_the_kind_of_a_namespace_is_fixed_and_numbers_do_not_overflow() -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disk, memory and CPU each give a notice, but a busy node does not while all shards get as many requests."""
+@pytest.mark.parametrize("shards", [1, 3])
+def test_status_says_which_limit_a_pinned_namespace_nears(shards: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disk, memory and CPU each give a notice, but a node that is busy with other namespaces does not."""
     monkeypatch.setattr(load_reports, "USAGE_EVERY_TICKS", 4)
-    cluster = Cluster(pinned=True)
+    monkeypatch.setattr("raftcache.node.engine.PERIOD_TICKS", 4)
+    cluster = Cluster(InProcessCluster(3, shards=shards), pinned=True)
     nodes, (share,) = cluster.nodes, cluster.info().shares
     leader = nodes.lead(share.shard)
 
@@ -409,3 +411,6 @@ def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypat
     leader.busy = True
     assert [] == near(load="")
     assert ["CPU"] == near(load="ours")
+    administer(nodes, leader.administration.namespaces.create("unused", NamespaceChange(pinned=True)))
+    assert ["CPU"] == near(load="ours")
+    assert "unused" not in str(administer(nodes, leader.administration.cluster()).findings)
