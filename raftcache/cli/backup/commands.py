@@ -282,7 +282,7 @@ def restore(
 
     With --namespace, the cluster keeps serving. The new namespace appears when all its keys are written, and nothing else changes.
 
-    For a whole backup, create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
+    For a whole backup, create the cluster first, with a shard for each 2 GiB of data. It must hold no keys, which `init --for-restore` ensures. It
     refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
     complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
 
