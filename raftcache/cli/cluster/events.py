@@ -80,7 +80,7 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
 
     \b
     raftcache events --since 1h --level warning
-    raftcache events --shard 3 --event leader_elected
+    raftcache events --shard 1 --event leader_elected
     raftcache events --follow -o json | jq '.events[]'
     """
     request = admin_pb2.ListEventsRequest(**conditions)

@@ -21,8 +21,8 @@ def transfer_leader(shard: int, to: str | None, target: Target, output: str) -> 
     Returns when the other node leads. Later the cluster may move the leadership again, to keep leaders spread over the nodes.
 
     \b
-    raftcache shard transfer-leader 3
-    raftcache shard transfer-leader 3 --to n2
+    raftcache shard transfer-leader 1
+    raftcache shard transfer-leader 1 --to n2
     """
     with translate_errors(writes=True), AdminClient(target) as admin:
         cluster = admin.cluster()

@@ -29,8 +29,8 @@ def replicas() -> None:
     lowers its failure tolerance needs a confirmation. NODE is a name or an id.
 
     \b
-    raftcache shard replicas move 3 n2 n4 --dry-run     shows the fault tolerance before and after
-    raftcache shard replicas move 3 n2 n4 --wait        shows progress on standard error
+    raftcache shard replicas move 1 n2 n4 --dry-run     shows the fault tolerance before and after
+    raftcache shard replicas move 1 n2 n4 --wait        shows progress on standard error
     """
 
 
@@ -47,7 +47,7 @@ def add(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Add a replica of SHARD on NODE.
 
     \b
-    raftcache shard replicas add 3 n4 --wait
+    raftcache shard replicas add 1 n4 --wait
     """
     _submit_replica_job("add", shard, node, None, options, yes=yes)
 
@@ -61,7 +61,7 @@ def remove(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Remove the replica of SHARD from NODE.
 
     \b
-    raftcache shard replicas remove 3 n4 --dry-run
+    raftcache shard replicas remove 1 n4 --dry-run
     """
     _submit_replica_job("remove", shard, node, None, options, yes=yes)
 
@@ -78,7 +78,7 @@ def move(shard: int, node: str, to: str, yes: bool, options: JobOptions) -> None
     The shard loses no fault tolerance meanwhile.
 
     \b
-    raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
+    raftcache shard replicas move 1 n2 n4 --wait --timeout 5m
     """
     _submit_replica_job("move", shard, node, to, options, yes=yes)
 
@@ -92,7 +92,7 @@ def promote(shard: int, node: str, yes: bool, options: JobOptions) -> None:
     """Turn the learner of SHARD on NODE into a voter.
 
     \b
-    raftcache shard replicas promote 3 n4
+    raftcache shard replicas promote 1 n4
     """
     _submit_replica_job("promote", shard, node, None, options, yes=yes)
 

@@ -28,8 +28,8 @@ def shard() -> None:
     \b
     raftcache shard list
     raftcache shard locate user:7
-    raftcache shard split 3 --wait
-    raftcache shard replicas move 3 n2 n4 --wait
+    raftcache shard split 1 --wait
+    raftcache shard replicas move 1 n2 n4 --wait
     """
 
 
@@ -93,10 +93,10 @@ def split(number: int, at: int | None, by: str | None, options: JobOptions) -> N
     later, and shards cannot be merged again.
 
     \b
-    raftcache shard split 3 --dry-run            shows where the shard would be split
-    raftcache shard split 3 --wait               shows progress on standard error
-    raftcache shard split 3 --by load
-    raftcache shard split 3 --at 4096
+    raftcache shard split 1 --dry-run            shows where the shard would be split
+    raftcache shard split 1 --wait               shows progress on standard error
+    raftcache shard split 1 --by load
+    raftcache shard split 1 --at 4096
     """
     if at is not None and by is not None:
         raise click.UsageError("--at and --by both choose the slot: give one of them")
