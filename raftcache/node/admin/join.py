@@ -71,7 +71,7 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
     needed = shards_to_cover(nodes=len(metadata.remaining_localities()), voters=metadata.voters_per_shard())
     if metadata.settings.split and metadata.settings.balance_leaders and len(metadata.owners()) < needed:
-        return f"it holds no replicas yet, and a shard is split to give it a share after {wait}"
+        return f"it holds no replicas yet, and a shard is split for it after {wait}, unless one Redis database or slot has most of the data"
     return f"it holds no replicas yet, and balance begins to move its share to it after {wait}"
 
 
