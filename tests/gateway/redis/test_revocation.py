@@ -116,3 +116,23 @@ def test_a_waiting_command_outlasts_a_table_that_has_expired() -> None:
     servers.authorizer.set_table(servers.authorizer.table)
     servers.nodes.heal()
     assert [b""] == wire.replies(1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("revocation", ["user deleted", "role revoked"])
+@pytest.mark.parametrize("commands", [["FLUSHDB"], ["PUBLISH c x"], ["MULTI", "PUBLISH c x", "EXEC"]], ids=" ".join)
+def test_a_command_behind_unread_replies_is_checked_when_it_runs(commands: list[str], revocation: str) -> None:
+    """Its client decides how long it waits, by not reading."""
+    servers = SecuredServers(kind="pinned")
+    wire, root = servers.signed_in("ada", prefix_role(b"")), servers.signed_in("root")
+    root.pipeline([b"SET", b"k", bytes(200_000)], "SUBSCRIBE c")
+    wire.send(*["GET k"] * 250, *commands)
+    while not wire._replies:
+        servers.nodes[1].scheduler.step()
+    wire.connection.pause_writing()
+    servers.tick()
+    REVOCATIONS[revocation](servers)
+    servers.nodes.tick(20)
+    wire.connection.resume_writing()
+    assert "NOPERM" in str(wire.replies(250 + len(commands))[-1])
+    assert ([], 1) == (root._replies, servers.signed_in("root").call("DBSIZE"))

@@ -137,11 +137,9 @@ class _RunningExec:
         client = self._client
         try:
             client.access.require_again(self._calls[position], client.namespace)
-        except PermissionDenied as error:
-            self._store_reply(position, encode(CommandError(f"{_RIGHTS_CHANGED}{error.message}"), 2), wrote=False)
-            return True
-        except Unavailable as outage:
-            self._store_reply(position, encode(CommandError(error_text(outage)), 2), wrote=False)
+        except (PermissionDenied, Unavailable) as error:
+            text = _RIGHTS_CHANGED + error.message if isinstance(error, PermissionDenied) else error_text(error)
+            self._store_reply(position, encode(CommandError(text), 2), wrote=False)
             return True
         return False
 

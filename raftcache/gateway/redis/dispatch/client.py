@@ -452,6 +452,9 @@ class RedisClient(ClientState):
         """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
         assert call.command.serve is not None, f"{call.command.name} is a command on keys"
         try:
+            # The client can delay this by not reading. The dispatcher checks the rights on keys again.
+            if call.command.needs not in (RequiredRight.NOTHING, RequiredRight.USER, RequiredRight.KEYS):
+                self.access.require_again(call, self.namespace)
             reply = call.command.parser.call(call.command.serve, call.arguments, self)
             if isinstance(reply, DeferredReply):
                 # Reply in a later event-loop iteration: such commands are costly, and a pipeline of them would stall
