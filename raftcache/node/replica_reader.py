@@ -145,6 +145,10 @@ class ReplicaReader:
             self.is_snapshot = False
         return result
 
+    def report_hits(self) -> None:
+        """Passes the keys that were read to `ReadGossip`, so that the leader does not evict them next."""
+        self._engine.read_gossip.collect(self._replica)
+
     def _check_complete(self) -> None:
         if self._allows_stale and self._replica.staleness.caught_up_ns is None:
             raise Unavailable(f"this node cannot tell yet whether it is missing keys of shard {self._replica.shard}")

@@ -323,17 +323,9 @@ class ScriptCommands:
         self, bridge: _ScriptBridge, call: LeaderCall, request: list[bytes], done: Callable[[object], None]
     ) -> None:
         """Starts an ordinary run of a script. `request` is its first message to the Lua process."""
-        self._interpreter.run(
-            ScriptRun(
-                request,
-                call.sender,
-                call.deadline_ns,
-                bridge.respond,
-                partial(bridge.end, done),
-                call.user,
-                bridge.is_suspended,
-            )
-        )
+        end = partial(bridge.end, done)
+        script = ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, end, call.user, bridge.is_suspended)
+        self._interpreter.run(script)
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
         """Returns a deferred reply that speculatively runs `code` and the scripts directly after it, if it may."""

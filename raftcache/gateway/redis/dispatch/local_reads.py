@@ -216,6 +216,8 @@ class LocalReads:
     def _drop_reader(self) -> None:
         if self._view is not None:
             self._view.meter.close()
+        if self._reader is not None:
+            self._reader.report_hits()
         self._reader = self._view = None
 
     def _pass_on(self, read: SlotRequest, read_index: ReadIndex, restarts: int, error: Exception) -> None:

@@ -256,6 +256,7 @@ class CallExecutor:
         if not batch.prepare_commit(view, self._budget):
             self._make_due(batch)
             return
+        view.reader.report_hits()
         operation = batch.final_operation(view) if batch.finished else None
         if operation is None:
             self._succeed(batch)

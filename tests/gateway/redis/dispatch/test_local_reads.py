@@ -226,3 +226,19 @@ def test_after_readonly_a_transaction_under_watch_reads_the_current_state() -> N
     writer.call("HSET h f new")
     replies = wire.pipeline("HGET h f", "WATCH h", "HGET h f", "MULTI", "HLEN h", "EXEC")
     assert (b"old", b"new", [1]) == (replies[0], replies[2], replies[-1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("read", [["GET"], ["EVAL_RO", "return #redis.call('get', KEYS[1])", "1"]], ids=lambda r: r[0])
+def test_a_read_at_a_follower_saves_its_key_from_the_next_eviction(read: list[str]) -> None:
+    """The leader hears of the read although no tick passes."""
+    servers = RedisServers(kind="pinned")
+    wire, writer = servers.connect(), servers.connect(servers.nodes.lead())
+    writer.call("CONFIG SET maxmemory 1mb maxmemory-policy allkeys-lru")
+    servers.nodes.tick(30)
+    for number in range(40):
+        writer.call([b"SET", b"k%02d" % number, bytes(50_000)])
+    oldest, second = sorted(writer.call("KEYS *"))[:2]
+    assert wire.call([*map(str.encode, read), oldest])
+    writer.pipeline(*[[b"SET", b"new%d" % number, bytes(50_000)] for number in range(4)])
+    assert [1, 0] == writer.pipeline([b"EXISTS", oldest], [b"EXISTS", second])
