@@ -232,7 +232,7 @@ class ScriptCommands:
         self._cache = cache
         self._decoded_rights: dict[bytes, KeyRights] = {}
         """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
-        self._loads = Broadcast(env.node, LOAD_SCRIPT, self._on_loaded)
+        self._loads = Broadcast(env.node, LOAD_SCRIPT, lambda request: cache.add(request[0], request[1]))
         self._flushes = Broadcast(env.node, FLUSH_SCRIPTS, self._cache.flush)
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
@@ -391,10 +391,6 @@ class ScriptCommands:
         self._speculator.add(group, on_transcripts)
 
     # --- The script cache ---------------------------------------------------------------------------------------------
-
-    def _on_loaded(self, request: tuple[int, bytes]) -> None:
-        user, source = request
-        self._cache.add(user, source)
 
     def _cache_eval(
         self, client: RedisClient, source: bytes, key_count: bytes, inputs: list[bytes], may_write: bool

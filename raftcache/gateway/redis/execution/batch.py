@@ -121,6 +121,9 @@ class CallBatch:
     def hold_call(self, view: BatchView) -> None:
         """Makes the running call begin again when the earlier batch whose keys it needs has ended."""
         run = self.unfinished.popleft()
+        if run.failure is not None and view.awaited_keys is not None:
+            # A script has met an undeclared key, as its next calls probably would. So its source counts as busy too.
+            view.awaited_keys.add(run.call.commands[len(run.replies)][1])
         run.reset()
         run.forbids_overlap, run.was_held = run.was_held, True
         awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)

@@ -3,6 +3,7 @@
 import pytest
 
 from raftcache.gateway.redis.execution.executor import BATCHES_PER_SLOT_MAX
+from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.statemachine.operations import OptimisticCommit
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
 
@@ -87,3 +88,14 @@ def test_watch_notices_a_key_that_commits_in_flight_create_and_delete() -> None:
     links.send("HSET k f 1")
     links.send("DEL k")
     assert links.send("MULTI", "HSET h f 1", "EXEC", wire=watcher).replies(3)[-1] is None
+
+
+@pytest.mark.interpreted
+def test_a_script_runs_into_an_undeclared_busy_key_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its further calls wait for the same commit without a run."""
+    links, sent, send = SlowLinks(), [], LuaProcess.send
+    monkeypatch.setattr(LuaProcess, "send", lambda self, message: sent.append(message[:2]) or send(self, message))
+    links.send("RPUSH l x")
+    wires = [links.send(script("return redis.call('rpush', 'l', 'x')", name)) for name in "abcd"]
+    assert 1 == sent.count([b"", b"named"])
+    assert [[2], [3], [4], [5]] == [wire.replies(1) for wire in wires]
