@@ -43,19 +43,23 @@ from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.commands import scripts
 from raftcache.gateway.redis.commands.transactions import _RunningExec
+from raftcache.gateway.redis.dispatch import local_reads
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
 from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
-from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
+from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Slot, Term
+from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin
+from raftcache.node.engine import Engine
 from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.raft import configuration, core, log_repair
@@ -68,6 +72,7 @@ from raftcache.raft.messages import (
     EntryKind,
     Heartbeat,
     LogEntry,
+    Message,
     ReadIndexReply,
     ReadIndexRequest,
     RequestVote,
@@ -89,12 +94,14 @@ from raftcache.shard.raft_groups import log_writer
 from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedLeaders
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.log_latency import LogLatency
 from raftcache.shard.raft_groups.quiesce import Quiescer
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica import writes as node_writes
+from raftcache.shard.replica.in_flight_limit import InFlightLimit
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
@@ -1334,6 +1341,40 @@ def local_read_ahead_of_apply(patch: Patches) -> None:
     original = patch.set(LocalReads, "_serve", serve)
 
 
+@_bug("a new read gets the read index that the rest of its pipeline has kept", "thesis §6.4", "tests")
+def pipeline_shares_old_index(patch: Patches) -> None:
+    def maybe_add(self: LocalReads, read: SlotRequest) -> bool:
+        parts = read.parts()
+        parts[-1].read_index = next((each.read_index for each in parts if each.read_index), None)
+        return original(self, read)
+
+    original = patch.set(LocalReads, "maybe_add", maybe_add)
+    requeue = patch.set(SlotQueues, "requeue", lambda self, requests, merged_max: requeue(self, requests, MERGED_MAX))
+
+
+@_bug("a pipeline of small reads never checks its time budget", "a turn is bounded", "tests")
+def light_reads_ignore_time(patch: Patches) -> None:
+    patch.set(local_reads, "LIGHT_AT_ONCE", MERGED_MAX)
+
+
+@_bug("a deep pipeline runs on while its client reads no replies", "Redis: unlimited output buffers", "tests")
+def pipeline_ignores_backpressure(patch: Patches) -> None:
+    original = patch.set(SlotQueues, "release", lambda self, is_backed_up: original(self, is_backed_up=False))
+
+
+@_bug("a pipelined PUBLISH overtakes the writes before it", "the order of a pipeline", "tests")
+def publish_overtakes_writes(patch: Patches) -> None:
+    def after_earlier(self: RedisClient, pending: Any, resume: Callable[[], None]) -> None:
+        return resume() if pending.is_publish else original(self, pending, resume)
+
+    original = patch.set(RedisClient, "after_earlier", after_earlier)
+
+
+@_bug("a connection checks the kind of its database only once", "a cache without invalidation", "tests")
+def database_kind_checked_once(patch: Patches) -> None:
+    original = patch.set(RedisClient, "_update_database_kind", lambda self: self.pinned or original(self))
+
+
 @_bug("a batch reads the keys of a commit in flight, and does not compare them", "a lost update", "hash")
 def overlapping_batches_unchecked(patch: Patches) -> None:
     def seen(self: BatchView) -> list[tuple[bytes, bytes]]:
@@ -2040,6 +2081,45 @@ def response_serves_later_rounds(patch: Patches) -> None:
 @_bug("a follower defers entries although a client waits for them", "a batch must not wait for a timer", "tests")
 def readers_wait_for_a_batch(patch: Patches) -> None:
     patch.set(Replica, "note_reader", lambda self, now_ns: None)
+
+
+@_bug("the limit of batches in flight follows the longest round trip", "TCP: bufferbloat", "tests")
+def queueing_raises_the_limit(patch: Patches) -> None:
+    def on_round_trip(self: InFlightLimit, *, began_ns: int, now_ns: int) -> None:
+        self.batches = max(self.batches, self._batches_min * (now_ns - began_ns) // self._step_ns)
+
+    patch.set(InFlightLimit, "on_round_trip", on_round_trip)
+
+
+# --- Saved turns and thread hops: caught by tests/shard/raft_groups/test_lone_write.py --------------------------------
+
+
+@_bug("a leader takes no turn for a response that commits an entry", "a lost wake-up", "tests")
+def response_takes_no_turn(patch: Patches) -> None:
+    def on_messages(self: Engine, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
+        meanwhile = Patches()
+        meanwhile.set(Raft, "has_ready", lambda self: False)
+        try:
+            original(self, from_node, messages)
+        finally:
+            meanwhile.undo()
+
+    original = patch.set(Engine, "on_messages", on_messages)
+
+
+@_bug("a request that is refused on arrival gets no turn for its reply", "a lost wake-up", "tests")
+def refusal_takes_no_turn(patch: Patches) -> None:
+    patch.set(PendingRequests, "flush_soon", lambda self: None)
+
+
+@_bug("a follower syncs on the event loop while a read waits", "Redis: `appendfsync always` delays reads", "tests")
+def inline_sync_beside_a_read(patch: Patches) -> None:
+    patch.set(PendingRequests, "is_lone_forwarded_write", lambda self: len(self) == 1)
+
+
+@_bug("a disk that has hung is synced on the event loop again", "a hung disk must not stop the heartbeats", "tests")
+def inline_sync_after_a_hang(patch: Patches) -> None:
+    patch.set(LogLatency, "hung_recently", lambda self: False)
 
 
 # --- Lost writes ------------------------------------------------------------------------------------------------------

@@ -17,8 +17,10 @@ import contextlib
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
+from unittest.mock import patch
 
 from raftcache.catalog.jobs import ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
@@ -709,6 +711,14 @@ def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
         if node.server is not None and node.server.engine is not None:
             requests = node.engine.pending
             assert (0, 0) == (len(requests), requests.bytes), f"node {node.node} leaks"
+
+
+@contextmanager
+def paused(node: InProcessNode, condition: Callable[[], bool]) -> Iterator[None]:
+    """Inside the block, the node's event loop runs no callback while `condition` holds."""
+    step = node.scheduler.step
+    with patch.object(node.scheduler, "step", lambda: not condition() and step()):
+        yield
 
 
 def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:

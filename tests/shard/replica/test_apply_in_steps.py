@@ -1,8 +1,6 @@
 """Costly log entries are applied over several turns, within a bounded amount of work and memory for each."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from unittest.mock import patch
+from collections.abc import Iterator
 
 import pytest
 
@@ -13,7 +11,7 @@ from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, AppendResult, Operation, Scan, TimeToLive
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, paused
 
 VALUE = bytes(64 << 10)
 TURN_BYTES = 1 << 20
@@ -41,14 +39,6 @@ def one_node(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
     node = nodes.lead()
     nodes.put(node, b"trail", VALUE)
     return nodes, node
-
-
-@contextmanager
-def paused(node: InProcessNode, condition: Callable[[], bool]) -> Iterator[None]:
-    """Inside the block, the node's event loop runs no callback while `condition` holds."""
-    step = node.scheduler.step
-    with patch.object(node.scheduler, "step", lambda: not condition() and step()):
-        yield
 
 
 def follower_in_mid_entry() -> tuple[InProcessCluster, InProcessNode]:

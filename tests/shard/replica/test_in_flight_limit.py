@@ -65,6 +65,13 @@ def test_queueing_does_not_raise_the_limit() -> None:
         assert 2 == limit.batches
 
 
+@pytest.mark.interpreted
+def test_build_that_follows_queueing_is_caught() -> None:
+    """The previous test fails for a limit that grows with the load."""
+    with broken("queueing_raises_the_limit"), pytest.raises(AssertionError, match="batches"):
+        test_queueing_does_not_raise_the_limit()
+
+
 def test_later_round_sees_a_write_that_an_earlier_one_misses() -> None:
     """With two rounds in flight, the response to the first does not serve the second."""
     follower = after_round_trips(3, Get(b"k"), 50)

@@ -20,6 +20,7 @@ from tests.framework.auth import prefix_role
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, script
 from tests.framework.nodes.cluster import SHARD
+from tests.simulation.zoo import broken
 
 SCAN_ALL = """
 local cursor, found = '0', {}
@@ -129,6 +130,22 @@ def test_a_transaction_is_not_run_on_another_kind_of_database() -> None:
     assert ["TRYAGAIN"] * 2 == [reply.split()[0] for reply in before.call("EXEC")]
     assert across.pipeline("INCR c", "EXEC")[-1].startswith("EXECABORT")
     assert [0, 1] == before.pipeline("DBSIZE", "MSETNX a 1 b 1")
+
+
+def test_a_connection_notices_that_its_database_is_no_longer_pinned() -> None:
+    """It remembers the kind of its database for one turn only."""
+    servers = RedisServers(kind="pinned")
+    wire = servers.connect()
+    wire.call("SET a 1")
+    recreate(servers, pinned=False)
+    assert [b"OK", [b"1", b"2"]] == wire.pipeline("MSET a 1 b 2", "MGET a b")
+
+
+@pytest.mark.interpreted
+def test_a_build_that_remembers_the_kind_of_a_database_is_caught() -> None:
+    """The previous test fails for it."""
+    with broken("database_kind_checked_once"), pytest.raises(AssertionError, match="TRYAGAIN"):
+        test_a_connection_notices_that_its_database_is_no_longer_pinned()
 
 
 @pytest.mark.slow

@@ -2,12 +2,14 @@
 
 import random
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX
+from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.messages import FORWARD
@@ -15,7 +17,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire, Words, opened, script
-from tests.framework.nodes.cluster import InProcessNode
+from tests.framework.nodes.cluster import InProcessNode, paused
 from tests.simulation.zoo import broken
 
 FIELDS = " ".join(f"f{number}" for number in range(600))
@@ -242,3 +244,46 @@ def test_a_read_at_a_follower_saves_its_key_from_the_next_eviction(read: list[st
     assert wire.call([*map(str.encode, read), oldest])
     writer.pipeline(*[[b"SET", b"new%d" % number, bytes(50_000)] for number in range(4)])
     assert [1, 0] == writer.pipeline([b"EXISTS", oldest], [b"EXISTS", second])
+
+
+def test_a_new_read_does_not_get_the_read_index_of_its_pipeline() -> None:
+    """A write is acknowledged, and the read arrives, while the pipeline is half served."""
+    servers, follower, wire = at_follower(kind="pinned", settings=RedisSection(turn_us=0))
+    nodes, writer = servers.nodes, servers.connect(servers.nodes.lead())
+    wire.send(*["HGET h f"] * 7)
+    with paused(follower, lambda: bool(wire._replies)):
+        nodes.run()
+        nodes.isolate(follower)
+        assert (0, [b"old"]) == (writer.call("HSET h f new"), wire._replies)
+    nodes.heal()
+    wire.send("HGET h f")
+    assert b"new" == wire.replies(8)[-1]
+
+
+def test_a_turn_without_time_serves_few_small_reads() -> None:
+    """The clock is read only now and then, but often enough."""
+    servers, follower, wire = at_follower(kind="pinned", settings=RedisSection(turn_us=0))
+    stats, most = servers.by_node[follower].env.stats, 0
+    wire.send(*["GET k"] * 50)
+    follower.run_alone()
+    for _ in range(100):
+        before = stats.hits
+        for node in servers.nodes:
+            node.scheduler.step()
+        servers.nodes.deliver_mail()
+        most = max(most, stats.hits - before)
+    assert (LIGHT_AT_ONCE, 50) == (most, stats.hits)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "test", "failure"),
+    [
+        ("pipeline_shares_old_index", test_a_new_read_does_not_get_the_read_index_of_its_pipeline, "b'new' == b'old'"),
+        ("light_reads_ignore_time", test_a_turn_without_time_serves_few_small_reads, f"{LIGHT_AT_ONCE} != "),
+    ],
+)
+def test_a_build_that_hurries_a_pipeline_is_caught(bug: str, test: Callable[[], None], failure: str) -> None:
+    """Each of the two tests above fails for its broken build."""
+    with broken(bug), pytest.raises(AssertionError, match=failure):
+        test()

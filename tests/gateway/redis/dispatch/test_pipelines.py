@@ -9,6 +9,7 @@ from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
 from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_MAX
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
+from tests.simulation.zoo import broken
 
 SETS = [f"SET k{number} v" for number in range(1000)]
 
@@ -206,3 +207,18 @@ def test_a_tracking_client_has_no_deep_pipeline() -> None:
     wire.send(*["GET k"] * 200)
     leader.run_alone()
     assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.in_flight
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_build_without_backpressure_is_caught() -> None:
+    """It serves a whole pipeline to a client that does not read."""
+    with broken("pipeline_ignores_backpressure"), pytest.raises(AssertionError, match="hits"):
+        test_a_deep_pipeline_of_reads_pauses_while_its_client_does_not_read()
+
+
+@pytest.mark.interpreted
+def test_a_build_that_publishes_early_is_caught() -> None:
+    """Its subscriber gets a message before the write that the message announces."""
+    with broken("publish_overtakes_writes"), pytest.raises(AssertionError, match="message"):
+        test_messages_follow_the_earlier_writes_and_keep_their_order(10_000)
