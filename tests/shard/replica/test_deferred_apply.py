@@ -7,9 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.catalog.shard_change import Split
+from raftcache.ids import CATALOG_SHARD
 from raftcache.raft.log import DEFERRED_BYTES_MAX, DEFERRED_ENTRIES_MAX
 from raftcache.shard.request import Consistency
 from raftcache.shard.watch.watcher import WatchFilter
+from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.operations import GetResult, ObserveLock, WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.simulation.zoo import broken
@@ -105,3 +107,24 @@ def test_follower_with_deferred_entries_takes_over_without_a_tick(follower: InPr
     nodes.run()
     assert follower.leads()
     assert isinstance(nodes.put(follower, b"k").result, WriteResult)
+
+
+def test_commit_without_a_new_entry_is_applied_at_once(follower: InProcessNode) -> None:
+    """The writes have ended, so there is nothing to wait for."""
+    leader = follower.nodes[1]
+    leader.replica().set_push_commits(True)
+    assert follower.nodes.put(leader, b"k").reply.index == follower.replica().raft.applied
+
+
+def test_catalog_defers_nothing(follower: InProcessNode) -> None:
+    """Every node reads the cluster metadata from its replica, without a request."""
+    nodes = follower.nodes
+    leader, raft = nodes.make_leader(nodes[1], CATALOG_SHARD), follower.replica(CATALOG_SHARD).raft
+    nodes.tick(25)
+    catalog = leader.replica(CATALOG_SHARD)
+    for _ in range(5):
+        catalog.set_push_commits(False)
+        catalog.raft.propose(encode_batch([], proposed_ms=0))
+        leader.engine.ready_queue.add(catalog)
+        nodes.run()
+        assert raft.last_index - 1 == raft.commit == raft.applied

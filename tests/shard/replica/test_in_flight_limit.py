@@ -6,7 +6,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.raft.messages import Heartbeat, ReadIndexRequest
 from raftcache.shard.replica.in_flight_limit import BATCHES_MAX, PERIOD_NS, InFlightLimit
 from raftcache.statemachine.operations import Get, GetResult, Operation, Put
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, paused
 from tests.simulation.zoo import broken
 
 
@@ -92,3 +92,25 @@ def test_build_that_confuses_rounds_is_caught() -> None:
     """The previous test fails for a follower that serves all rounds by the first response."""
     with broken("response_serves_later_rounds"), pytest.raises(AssertionError):
         test_later_round_sees_a_write_that_an_earlier_one_misses()
+
+
+def test_one_short_round_trip_lowers_the_limit_at_once() -> None:
+    """Only a rise waits for the end of a period."""
+    limit, found = InFlightLimit(batches_min=2, step_ns=NS_PER_MS), []
+    for now_ns, round_trip_ms in [(PERIOD_NS, 5), (2 * PERIOD_NS, 5), (2 * PERIOD_NS + 1, 1)]:
+        limit.on_round_trip(began_ns=now_ns - round_trip_ms * NS_PER_MS, now_ns=now_ns)
+        found.append(limit.batches)
+    assert [2, 10, 2] == found
+
+
+def test_leader_that_lags_in_applying_keeps_the_low_limit() -> None:
+    """Committed entries no longer count as uncommitted bytes, so nothing else would bound them."""
+    leader = after_round_trips(1, Put(b"k", b"v"), 50)
+    nodes, writes = leader.nodes, leader.replica().writes
+    for _ in range(3):
+        begin(leader, Put(b"k", b"v"))
+    nodes.put(leader, b"k", run=False)
+    assert writes.can_propose()
+    with paused(leader, lambda: True):
+        nodes.run()
+    assert not writes.can_propose()

@@ -1,5 +1,6 @@
 """Messages and keyspace events between the clients of different nodes."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -8,10 +9,10 @@ import pytest
 from raftcache.errors import Compacted
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.rpcs import PUBLISH, SUBSCRIBER_LEASE
-from raftcache.gateway.redis.state.subscriber_nodes import GRANT_NS
+from raftcache.gateway.redis.state.subscriber_nodes import GRANT_NS, PUBLISHER_NS
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
-from tests.framework.nodes.cluster import RecordedRpc
+from tests.framework.nodes.cluster import InProcessNode, RecordedRpc
 from tests.simulation.zoo import broken
 
 
@@ -104,6 +105,19 @@ def without_leases() -> RedisServers:
     return servers
 
 
+def delay_lists(node: InProcessNode) -> list[Callable[[], None]]:
+    """Holds back the grantors' responses to `node`, and returns a list of the functions that deliver them."""
+    late = []
+
+    def delay_response(call: RecordedRpc) -> bool:
+        if call.origin is node and call.kind == SUBSCRIBER_LEASE.number:
+            on_reply, call.on_reply = call.on_reply, lambda reply: late.append(partial(on_reply, reply))
+        return False
+
+    node.nodes.hold_calls = delay_response
+    return late
+
+
 def test_a_silent_node_without_subscribers_delays_no_message_and_gets_only_the_first() -> None:
     """Its connection stays open, as that of a paused process does. The messages span several lists of holders."""
     servers = without_leases()
@@ -124,14 +138,7 @@ def test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(f
     servers = without_leases()
     nodes = servers.nodes
     there, third, here = nodes
-    publisher, late = servers.connect(here), []
-
-    def delay_response(call: RecordedRpc) -> bool:
-        if fault == "late list" and call.origin is here and call.kind == SUBSCRIBER_LEASE.number:
-            on_reply, call.on_reply = call.on_reply, lambda reply: late.append(partial(on_reply, reply))
-        return False
-
-    nodes.hold_calls = delay_response
+    publisher, late = servers.connect(here), delay_lists(here) if fault == "late list" else []
     assert 0 == publisher.call("PUBLISH c 1")
     if fault == "broken link":
         nodes.cut(here, there)
@@ -160,6 +167,19 @@ def test_a_missed_message_is_caught(bug: str, fault: str) -> None:
     """The test above fails for each build that leaves a subscriber out."""
     with broken(bug), pytest.raises(AssertionError, match="missed"):
         test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(fault)
+
+
+def test_a_list_of_holders_ages_on_its_way() -> None:
+    """It arrives after the grantors have forgotten the publisher, and so no new subscriber announces itself there."""
+    servers = without_leases()
+    there, _, here = nodes = servers.nodes
+    publisher, late = servers.connect(here), delay_lists(here)
+    publisher.call("PUBLISH c 1")
+    nodes.tick(PUBLISHER_NS // nodes.settings.raft.tick_ns)
+    servers.connect(there).call("SUBSCRIBE c")
+    for deliver in late:
+        deliver()
+    assert (2, 1) == (len(late), publisher.call("PUBLISH c 2"))
 
 
 def test_messages_in_flight_stay_in_order_and_share_a_list_of_holders() -> None:

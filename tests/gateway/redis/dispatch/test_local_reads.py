@@ -16,7 +16,8 @@ from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
-from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire, Words, opened, script
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, Words, opened, script
+from tests.framework.gateway.tracking import CachingWire
 from tests.framework.nodes.cluster import InProcessNode, paused
 from tests.simulation.zoo import broken
 
@@ -287,3 +288,45 @@ def test_a_build_that_hurries_a_pipeline_is_caught(bug: str, test: Callable[[], 
     """Each of the two tests above fails for its broken build."""
     with broken(bug), pytest.raises(AssertionError, match=failure):
         test()
+
+
+def test_a_stale_read_makes_no_other_read_of_its_turn_stale() -> None:
+    """The follower has not heard that the last write is committed."""
+    servers, follower, fresh = at_follower()
+    (stale,) = opened(servers, follower)
+    stale.call("READONLY")
+    servers.connect(servers.nodes.lead()).call("HSET h f new")
+    for wire in (stale, fresh):
+        wire.send("HGET h f")
+    assert [b"old", b"new"] == stale.replies(1) + fresh.replies(1)
+
+
+@BOTH_KINDS
+def test_reads_of_two_databases_share_no_view(kind: str) -> None:
+    """They name the same key in the same turn."""
+    servers, follower, first = at_follower(kind=kind)
+    second = servers.connect(follower)
+    second.pipeline("SELECT 1", "HSET h f other")
+    for wire in (first, second):
+        wire.send("HGET h f")
+    assert [b"old", b"other"] == first.replies(1) + second.replies(1)
+
+
+def test_clients_that_share_a_view_keep_their_rights() -> None:
+    """A key that one user has just read is still refused to another, also in a pipeline and in a script."""
+    servers = SecuredServers(3)
+    ada, bob = servers.signed_in("ada", "admin"), servers.signed_in("bob")
+    ada.pipeline("SET k v", "HSET h f v")
+    for wire in (ada, bob):
+        wire.send("GET k", "GET k", "HGET h f", *READS[-1])
+    assert ([b"v"] * 4, ["NOPERM"] * 4) == (ada.replies(4), [reply[:6] for reply in bob.replies(4)])
+
+
+def test_a_tracking_client_gets_the_ttl_of_its_own_key() -> None:
+    """Another client has read a key with a shorter TTL in the same turn."""
+    servers, follower, other = at_follower(kind="pinned")
+    other.call("PEXPIRE l 900")
+    reader = CachingWire(servers.connect(follower))
+    reader.call("GET k")
+    other.send("LLEN l")
+    assert (b"old", [2], []) == (reader.call("HGET h f"), other.replies(1), reader.take(12))

@@ -7,7 +7,7 @@ from raftcache.errors import Overloaded
 from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
-from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_MAX
+from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_BYTES_MAX, PIPELINED_MAX
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
 from tests.simulation.zoo import broken
 
@@ -150,6 +150,26 @@ def test_pipelined_messages_do_not_fill_a_link_between_nodes() -> None:
         nodes.let_go(call)
     refused, *counts = [reply for wire in wires for reply in wire.replies(100)]
     assert ("UNCERTAIN", [1] * 299, 299) == (refused[:9], counts, len(subscriber.replies(299)))
+
+
+def test_a_client_has_one_large_message_in_flight() -> None:
+    """A few of them would fill the link."""
+    servers, _ = with_held_messages()
+    servers.connect().send(*[[b"PUBLISH", b"c", bytes(PIPELINED_BYTES_MAX)]] * 3)
+    servers.nodes.run()
+    assert 1 == len(servers.nodes.held)
+
+
+@pytest.mark.parametrize(("before", "queued"), [("PING", "RPUSH b x"), ("WATCH b", "PUBLISH c m")])
+def test_a_transaction_in_a_sharded_database_waits_for_earlier_commands(before: str, queued: str) -> None:
+    """The queue of the slot that it writes or watches would not keep it behind a command on another slot."""
+    servers = RedisServers(kind="sharded")
+    wire = servers.connect()
+    wire.call(before)
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
+    wire.send("RPUSH a x", "MULTI", queued, "EXEC")
+    servers.nodes.run()
+    assert 1 == len(servers.nodes.held)
 
 
 def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:

@@ -91,3 +91,10 @@ def test_the_memory_of_sent_scripts_is_bounded(monkeypatch: pytest.MonkeyPatch) 
     wire, sent = servers.connect(), sources_sent(servers)
     other = script(COUNT + " " * 1000, "n")
     assert ([1, 2, 3], [1, 0, 1]) == ([wire.call(each) for each in (LONG, other, LONG)], sent)
+
+
+def test_a_long_key_is_not_taken_for_a_script() -> None:
+    """It would displace scripts from the leader's cache."""
+    servers = RedisServers()
+    wire, sent = servers.connect(), sources_sent(servers)
+    assert ([1, 2], [1, 1]) == ([wire.call([b"RPUSH", LONG[1], b"x"]) for _ in range(2)], sent)

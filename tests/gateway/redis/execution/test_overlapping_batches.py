@@ -2,17 +2,19 @@
 
 import pytest
 
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.execution.executor import BATCHES_PER_SLOT_MAX
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.statemachine.operations import OptimisticCommit
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
+from tests.framework.nodes.cluster import paused
 
 
 class SlowLinks:
     """A pinned database whose leader gets no message until the test awaits a reply."""
 
-    def __init__(self) -> None:
-        self.servers = RedisServers(kind="pinned")
+    def __init__(self, **options: object) -> None:
+        self.servers = RedisServers(kind="pinned", **options)
         self.leader = self.servers.nodes.lead()
         for opens_session in ("SET session 1", "HSET sessions f 1"):
             self.servers.connect(self.leader).call(opens_session)
@@ -99,3 +101,18 @@ def test_a_script_runs_into_an_undeclared_busy_key_only_once(monkeypatch: pytest
     wires = [links.send(script("return redis.call('rpush', 'l', 'x')", name)) for name in "abcd"]
     assert 1 == sent.count([b"", b"named"])
     assert [[2], [3], [4], [5]] == [wire.replies(1) for wire in wires]
+
+
+def test_a_call_does_not_wait_for_a_commit_that_has_ended_meanwhile() -> None:
+    """A long script reaches the busy key only after that commit."""
+    links = SlowLinks(settings=RedisSection(turn_us=0))
+    nodes, first = links.servers.nodes, links.send("RPUSH l x")
+    (batches,) = links.servers.by_node[links.leader]._executor._batches.values()
+    with paused(links.leader, lambda: len(batches) == 2 and batches[1].view is not None):
+        second = links.send(
+            script("for i = 1, 30 do redis.pcall('get', 'k') end return redis.call('rpush', 'l', 'x')", "k")
+        )
+        nodes.run()
+        assert [{b"l"}] == batches[1].view.busy_keys
+    nodes.run()
+    assert [1, 2] == first._replies + second._replies

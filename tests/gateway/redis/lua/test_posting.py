@@ -78,6 +78,19 @@ def test_the_process_gets_no_unused_reply_and_no_known_source(wire: Wire, monkey
     assert (102, [[b"", b"named"], [b":102\r\n"]]) == (wire.call(pushes), [each[:2] for each in sent])
 
 
+@pytest.mark.interpreted
+def test_calls_in_expressions_keep_no_other_from_being_posted(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One mark in an expression is a syntax error, after which the script is compiled without any."""
+    operators = ["+", "-", "*", "/", "%", "^", "..", "<", ">", "==", "and", "or", ", not", ", #", ","]
+    expressions = "local t = PUSH " + " ".join(f"{each} PUSH" for each in operators) + ", {PUSH}, KEYS[PUSH], (PUSH)"
+    conditions = "if PUSH then elseif PUSH then end while PUSH do end repeat until PUSH for _ in PUSH do end"
+    pushes = command(f"local function unused() {expressions} {conditions} end PUSH return PUSH")
+    wire.pipeline("DEL k", pushes)
+    sent, send = [], LuaProcess.send
+    monkeypatch.setattr(LuaProcess, "send", lambda self, message: sent.append(message) or send(self, message))
+    assert (4, [[b":4\r\n"]]) == (wire.call(pushes), sent[1:])
+
+
 def test_numbers_are_passed_with_all_their_digits(wire: Wire) -> None:
     """Small positive integers have faster conversions."""
     numbers = ["0", "-0", "1", "255", "256", "1.5", "-7", "2147483647", "2147483648", "1e+17", "inf"]
