@@ -138,6 +138,13 @@ def test_a_follower_that_has_not_applied_the_read_index_does_not_serve() -> None
     assert (b"new", 1) == (wire.call("HGET h f"), follower.engine.pending.read_counts.redirected)
 
 
+@pytest.mark.interpreted
+def test_a_build_that_reads_ahead_of_apply_is_caught() -> None:
+    """The simulator needs several long seeds for it."""
+    with broken("local_read_ahead_of_apply"), pytest.raises(AssertionError, match="old"):
+        test_a_follower_that_has_not_applied_the_read_index_does_not_serve()
+
+
 @pytest.mark.parametrize("read", ["GET k", "HGET h f", f"HMGET h f {FIELDS}"], ids=lambda read: read[:5])
 def test_expiry_follows_the_leaders_clock_and_is_logged_before_it_is_seen(read: str) -> None:
     """The follower's clock does not matter, and no later leader can bring the key back."""

@@ -242,3 +242,10 @@ def test_a_build_that_publishes_early_is_caught() -> None:
     """Its subscriber gets a message before the write that the message announces."""
     with broken("publish_overtakes_writes"), pytest.raises(AssertionError, match="message"):
         test_messages_follow_the_earlier_writes_and_keep_their_order(10_000)
+
+
+@pytest.mark.interpreted
+def test_a_build_whose_exec_is_overtaken_is_caught() -> None:
+    """The simulator needs several long seeds for it."""
+    with broken("pipelined_exec_overtaken"), pytest.raises(AssertionError, match="abc"):
+        test_a_refused_transaction_leaves_its_neighbours_alone(0)
