@@ -19,6 +19,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.controller.balancer.cluster_view import NodeHealth
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
+from raftcache.controller.balancer.planner import BUSY_CPU_PERCENT
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
@@ -130,15 +131,23 @@ class ShardStats:
     """For how long the shard has had its leader."""
     moves: int = 0
     """How often the leadership has lately gone to a main sender. Each time doubles the wait for the next."""
+    has_followed: bool = False
+    """Whether the leader came to the main sender. If the clients came to the leader, they would follow any move."""
+    busy_ms: int = 0
+    """For how long the node of a leader that `has_followed` has been busy."""
 
-    def record_senders(self, led: ShardLoad, passed_ms: int, wait_ms: int) -> None:
-        """Compares `led` with `report`, which is `passed_ms` older. `wait_ms` is `balance.after`."""
-        last, leader, forwarded_ms, self.forwarded_ms = self.report, led.live_voters[0], self.forwarded_ms, 0
+    def record_senders(self, led: ShardLoad, node_report: LoadReport, wait_ms: int) -> None:
+        """Finds the main sender between `report` and the newer `led`. `wait_ms` is `balance.after`."""
+        last, leader, passed_ms = self.report, led.live_voters[0], node_report.at_ms - self.at_ms
+        forwarded_ms, self.forwarded_ms = self.forwarded_ms, 0
         self.led_ms = self.led_ms + passed_ms if led.term == last.term else 0
         if self.led_ms >= 2 * wait_ms << DOUBLINGS_MAX:
             self.moves = 0
-        if leader == self.sender != last.live_voters[0]:
-            self.moves = min(self.moves + 1, DOUBLINGS_MAX)
+        if leader != last.live_voters[0]:
+            self.has_followed = leader == self.sender
+            self.moves = min(self.moves + int(self.has_followed), DOUBLINGS_MAX)
+        is_busy = self.has_followed and led.term == last.term and node_report.cpu_percent >= BUSY_CPU_PERCENT
+        self.busy_ms = self.busy_ms + passed_ms if is_busy else 0
         if (led.term, led.live_voters) == (last.term, last.live_voters):
             needed = max(SENDER_SHARE_MIN * (led.sent - last.sent), SENDER_RATE_MIN * passed_ms / 1_000, 1)
             for node, now, before in zip(led.live_voters, led.sent_by_voters, last.sent_by_voters, strict=False):
@@ -146,7 +155,7 @@ class ShardStats:
                     self.forwarded_ms = forwarded_ms + passed_ms if node == self.sender != leader else 0
                     self.sender = node
 
-    def is_sender_steady(self, settings: ClusterSettings) -> bool:
+    def has_sender_waited(self, settings: ClusterSettings) -> bool:
         return self.forwarded_ms >= settings.balance_after_ms << self.moves
 
 
@@ -172,7 +181,7 @@ class ClusterStats:
             stats.unreachable_rounds = {other: stats.unreachable_rounds.get(other, 0) + 1 for other in unreachable}
             if report is not None:
                 for led in report.led_shards:
-                    self._measure(led, report.at_ms, settings.balance_after_ms)
+                    self._measure(led, report, settings.balance_after_ms)
 
     def forget_unserved(self, metadata: ClusterMetadata) -> None:
         """Forgets the data shards that own no slots: a split's filling children, and closed or removed parents. Their
@@ -191,9 +200,9 @@ class ClusterStats:
                     broken.setdefault(other, set()).add(node)
         return broken
 
-    def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
+    def _measure(self, led: ShardLoad, node_report: LoadReport, mean_ms: int) -> None:
         """Stores a leader's report unless its term is old, and averages the request rate over `mean_ms`."""
-        known = self.shards.get(led.shard)
+        known, at_ms = self.shards.get(led.shard), node_report.at_ms
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)
         elif led.term >= known.report.term:
@@ -201,5 +210,5 @@ class ClusterStats:
                 passed_ms = at_ms - known.at_ms
                 load = 1_000 * (led.requests - known.report.requests) / passed_ms
                 known.load += (load - known.load) * passed_ms / (passed_ms + mean_ms)
-            known.record_senders(led, at_ms - known.at_ms, mean_ms)
+            known.record_senders(led, node_report, mean_ms)
             known.report, known.at_ms, known.round = led, at_ms, self.round

@@ -119,6 +119,8 @@ class ShardView:
     """The node that last sent most of the leader's requests."""
     sender_may_lead: bool = False
     """Whether `sender` has forwarded them for long enough, and reaches all nodes."""
+    sender_busy_ms: int = 0
+    """For how long `sender` has been busy, if the leadership has moved there."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -155,8 +155,8 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             slots=sum([hi - lo for lo, hi in shard.ranges]),
         )
         if measured is not None:
-            view.sender = measured.sender
-            view.sender_may_lead = measured.is_sender_steady(settings) and measured.sender not in cut_off
+            view.sender, view.sender_busy_ms = measured.sender, measured.busy_ms
+            view.sender_may_lead = measured.has_sender_waited(settings) and measured.sender not in cut_off
         views.append(view)
     return views
 

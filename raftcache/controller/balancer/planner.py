@@ -6,7 +6,7 @@ urgent first:
     relieve    move leaders off a lagging node, and replicas off a disk that is filling up
     spread     move replicas of a shard out of a host, zone or rack that they share
     balance    even out replicas by number and size, then leaders by number and load
-    follow     move a leader with CPU time to spare to the node that sends most of its requests
+    follow     move a leader to the node that sends most of its requests, and away again if that becomes busy
 
 Rules of this file:
 - every move exchanges one voter for another, so a shard keeps its number of voters;
@@ -89,6 +89,7 @@ def plan(cluster: ClusterView) -> Decisions:
     if settings.balance_leaders and not cluster.operator_active and not planner.moves:
         yield from planner.follow_senders()
         yield from planner.balance_leaders()
+        yield from planner.leave_busy_senders()
 
 
 def dead_node_reason(name: str) -> str:
@@ -159,6 +160,7 @@ class _Planner:
             shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.sender in shard.voters[:1]
         ]
         self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.load)}
+        """For each node, the busiest of the shards that it leads and whose requests it sends."""
         for shard in cluster.shards:
             for node in shard.voters:
                 self._replicas.add(shard.shard, node)
@@ -343,6 +345,18 @@ class _Planner:
                     break
             yield None
 
+    def leave_busy_senders(self) -> Decisions:
+        """Yields decisions that undo `follow_senders` where the sender has been busy for `balance.after`."""
+        for source, shard in self._kept.items():
+            if (
+                shard.sender_busy_ms >= self._settings.balance_after_ms
+                and self._leader_changes < LEADER_CHANGES_MAX
+                and self._is_healthy_and_idle(shard)
+                and (target := self._next_leader(shard, needs_spare_cpu=True)) is not None
+                and self._leaders.move_lasts(shard.shard, source, target)
+            ):
+                yield self._prefer_leader(shard, target, f"node {self._name(source)} is busy with its clients")
+
     # --- Choices ------------------------------------------------------------------------------------------------------
 
     def _is_healthy_and_idle(self, shard: ShardView) -> bool:
@@ -432,9 +446,11 @@ class _Planner:
                 return node
         return None
 
-    def _next_leader(self, shard: ShardView) -> NodeId | None:
+    def _next_leader(self, shard: ShardView, *, needs_spare_cpu: bool = False) -> NodeId | None:
         """Returns the eligible, live follower with the lowest leader score, or None."""
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
+        if needs_spare_cpu:
+            able = {node for node in able if self._nodes[node].cpu_percent <= SPARE_CPU_PERCENT}
         return self._leaders.ascending(able)[0] if able else None
 
     # --- Steps --------------------------------------------------------------------------------------------------------

@@ -62,3 +62,7 @@ class LoadScore:
         """Returns whether moving `shard` improves the balance by more than noise could undo."""
         weight = 1 + self._measures[shard] / self._unit
         return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit
+
+    def move_lasts(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
+        """Returns whether moving `shard` back afterwards would not improve the balance, even with noise."""
+        return self.score(source) - self.score(target) >= (2 - MARGIN) * (1 + self._measures[shard] / self._unit)

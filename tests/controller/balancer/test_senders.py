@@ -92,6 +92,41 @@ def test_busy_node_does_not_keep_a_shard() -> None:
         assert [moved] == [each.shard for each in model.settle()]
 
 
+@pytest.mark.parametrize("shards", [1, 3])
+def test_leader_leaves_a_sender_that_stays_busy_and_returns_later(shards: int) -> None:
+    """Bursts move nothing. After a busy minute the leader leaves, until the sender has time to spare again."""
+    model = with_sender(shards, 10_000)
+    model.run(250)
+
+    def targets(cpu_percent: int, rounds: int) -> list[int]:
+        model.cpu_percents[0], model.cpu_percents[2] = 60, cpu_percent
+        return [each.target for each in model.run(rounds) if each.shard == 1]
+
+    assert [] == targets(90, 2) + targets(65, 20) + targets(90, 2)
+    assert [1] == targets(90, 1)
+    assert [] == targets(90, 20) + targets(55, 20)
+    assert [2] == targets(40, 20)
+
+
+@pytest.mark.parametrize(("shards", "sender", "others_percent"), [(1, 1, 0), (1, 2, 60), (3, 2, 0)])
+def test_busy_leader_stays_where_a_move_would_not_help(shards: int, sender: int, others_percent: int) -> None:
+    """Its clients may have followed it, the other nodes may have no time, or balancing would bring it back."""
+    model = with_sender(shards)
+    model.senders[1] = {sender: 1}
+    model.settle()
+    model.cpu_percents.update(dict.fromkeys(model.nodes, others_percent) | {sender: 90})
+    assert [] == model.run(20)
+
+
+def test_sender_that_is_busy_only_as_the_leader_gets_it_ever_more_seldom() -> None:
+    """In the worst case, the leader moves there and back twice an hour."""
+    model, moves = with_sender(), []
+    for _ in range(360):
+        model.cpu_percents[2] = 90 if model.voters[1][0] == 2 else 40
+        moves.append(len(model.run()))
+    assert 4 == sum(moves[180:])
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_leaders_come_to_rest_wherever_the_clients_are(seed: int) -> None:
     """Clients of many shards at one or two nodes neither gather the leaders there, nor make them flap under noise."""

@@ -118,7 +118,15 @@ class ModelCluster:
                 total, sent = self._requests[shard], tuple(self._sent[shard, node] for node in up)
                 led[up[0]].append(ShardLoad(shard, self._terms[shard], self.sizes[shard], total, up, total, sent))
         reports = {
-            node: LoadReport(self._now_ms, self._lost_ms[node], free_bytes[node], True, False, led[node])
+            node: LoadReport(
+                self._now_ms,
+                self._lost_ms[node],
+                free_bytes[node],
+                True,
+                False,
+                led[node],
+                cpu_percent=self.cpu_percents[node],
+            )
             for node in self.nodes
         }
         self.survey.record_round(reports | dict.fromkeys(self.down), ROUND_MS, self.settings)
@@ -139,7 +147,8 @@ class ModelCluster:
         view = ShardView(shard, tuple(self.voters[shard]), heard, self.sizes[shard], load, move is not None, move)
         if heard:
             stats = self.survey.shards[shard]
-            view.sender, view.sender_may_lead = stats.sender, stats.is_sender_steady(self.settings)
+            view.sender, view.sender_may_lead = stats.sender, stats.has_sender_waited(self.settings)
+            view.sender_busy_ms = stats.busy_ms
         return view
 
     def _carry_out(self, decision: Decision) -> None:
