@@ -18,7 +18,7 @@ from raftcache.errors import (
     ResponseFull,
     Unavailable,
 )
-from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
+from raftcache.ids import CATALOG_SHARD, Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
@@ -1420,3 +1420,14 @@ def is_again(reply: Reply) -> bool:
 
 def errors_of(asked: list[PendingRequest]) -> list[RaftCacheError]:
     return [each.result for each in asked if isinstance(each.result, RaftCacheError)]
+
+
+def test_reads_locally_agrees_with_the_routing() -> None:
+    """A follower serves no reads of the catalog, and none while requests of its shard are parked."""
+    nodes = InProcessCluster(3)
+    follower = next(node for node in others(nodes, nodes.lead()) if not node.leads(CATALOG_SHARD))
+    nodes.tick(3)
+    router = follower.engine.router
+    assert [True, False] == [router.reads_locally(shard, Consistency.LINEARIZABLE) for shard in (SHARD, CATALOG_SHARD)]
+    router._parked[SHARD] = [Request(None, Get(b"k"), slot_of(b"k"), 0)]
+    assert not router.reads_locally(SHARD, Consistency.LINEARIZABLE)
