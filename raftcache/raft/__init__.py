@@ -36,7 +36,7 @@ from raftcache.raft.configuration import (
     members_of,
     voters_of,
 )
-from raftcache.raft.core import ProgressStatus, Raft, RaftConfig, RaftStatus
+from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.log import LogReader, RaftLog
 from raftcache.raft.messages import (
     AppendEntries,
@@ -75,12 +75,10 @@ __all__ = [
     "Message",
     "Progress",
     "ProgressState",
-    "ProgressStatus",
     "Raft",
     "RaftConfig",
     "RaftLog",
     "RaftRole",
-    "RaftStatus",
     "ReadIndexReply",
     "ReadIndexRequest",
     "ReadState",

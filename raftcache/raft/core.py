@@ -137,43 +137,6 @@ class RaftConfig:
         assert settings.reads_pending_max > 0, settings.reads_pending_max
 
 
-@dataclass(frozen=True, slots=True)
-class ProgressStatus:
-    """A copy of the leader's replication state for one member of the group, for metrics and operators."""
-
-    replica: ReplicaId
-    match: Index
-    next: Index
-    state: ProgressState
-    inflight_messages: int
-    inflight_bytes: int
-    recent_active: bool
-
-
-@dataclass(frozen=True, slots=True)
-class RaftStatus:
-    """A copy of one replica's Raft state (role, term, log indexes, membership), for metrics and operators."""
-
-    replica: ReplicaId
-    role: RaftRole
-    term: Term
-    vote: ReplicaId
-    leader: ReplicaId
-    commit: Index
-    applied: Index
-    last_index: Index
-    durable_index: Index
-    configuration: Configuration
-    configuration_index: Index
-    uncommitted_bytes: int
-    reads_pending: int
-    writes_in_flight: int
-    lead_transferee: ReplicaId
-    snapshot_wanted: bool
-    log_regressions: int
-    progress: tuple[ProgressStatus, ...]
-
-
 @dataclass(slots=True)
 class _PendingOutput:
     """The messages and read results that have accumulated for the next `Ready`. Entries to persist and to apply are
@@ -423,39 +386,10 @@ class Raft:
                 needed = min(needed, max(progress.match, progress.pending_snapshot))
         return needed
 
-    def status(self) -> RaftStatus:
-        """Returns a copy of this replica's Raft state, for metrics and operators."""
-        return RaftStatus(
-            replica=self.id,
-            role=self.role,
-            term=self.term,
-            vote=self.vote,
-            leader=self.leader,
-            commit=self.log.commit,
-            applied=self.log.applied,
-            last_index=self.log.last_index,
-            durable_index=self.log.durable,
-            configuration=self.configuration,
-            configuration_index=self.configuration_index,
-            uncommitted_bytes=self.uncommitted_bytes,
-            reads_pending=len(self._reads) + len(self._forwarded),
-            writes_in_flight=self.log.writes_in_flight,
-            lead_transferee=self.lead_transferee,
-            snapshot_wanted=self.log.state_lost,
-            log_regressions=self.log_regressions,
-            progress=tuple(
-                ProgressStatus(
-                    replica=peer,
-                    match=progress.match,
-                    next=progress.next,
-                    state=progress.state,
-                    inflight_messages=len(progress.inflights),
-                    inflight_bytes=progress.inflights.bytes_in_flight,
-                    recent_active=progress.recent_active,
-                )
-                for peer, progress in self.progress.items()
-            ),
-        )
+    @property
+    def reads_pending(self) -> int:
+        """The number of reads that have no read index yet."""
+        return len(self._reads) + len(self._forwarded)
 
     # --- input ------------------------------------------------------------------------------------------------------
 
@@ -572,7 +506,7 @@ class Raft:
             raise Unavailable(f"replica {self.id} waits for a snapshot")
         if self.leader == NO_REPLICA:
             raise Unavailable(f"replica {self.id} knows no leader in term {self.term}")
-        if len(self._reads) + len(self._forwarded) >= self.config.settings.reads_pending_max:
+        if self.reads_pending >= self.config.settings.reads_pending_max:
             raise Overloaded(
                 f"{self.config.settings.reads_pending_max} reads are pending", metadata={"limit": "reads_pending_max"}
             )

@@ -77,7 +77,6 @@ class _PendingWrite:
     last_index: Index
     """The last log index that will be durable when this write completes. A later truncation lowers it."""
     snapshot: SnapshotMeta | None
-    keeps_log: bool
 
 
 class RaftLog:
@@ -318,7 +317,7 @@ class RaftLog:
             reach = entries[-1].index if entries else self.durable
             if snapshot is not None and not keeps_log:
                 reach = max(reach, snapshot.index)
-            self._writes.append(_PendingWrite(number, reach, snapshot, keeps_log))
+            self._writes.append(_PendingWrite(number, reach, snapshot))
         return entries, snapshot, keeps_log
 
     @property

@@ -318,6 +318,6 @@ def test_uncommitted_bytes_are_exact_across_terms() -> None:
     cluster.elect(1)
     with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply)):
         cluster.propose(1, bytes(7))
-        assert cluster[1].raft.status().uncommitted_bytes == 7
+        assert cluster[1].raft.uncommitted_bytes == 7
     cluster.tick(3)
-    assert cluster[1].raft.status().uncommitted_bytes == 0
+    assert cluster[1].raft.uncommitted_bytes == 0

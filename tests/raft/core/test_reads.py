@@ -200,7 +200,7 @@ def test_answered_reads_leave_the_queues() -> None:
     for _ in range(200):
         cluster.read(1)
         cluster.read(2)
-    assert all(shell.raft.status().reads_pending == 0 for shell in cluster.shells)
+    assert all(shell.raft.reads_pending == 0 for shell in cluster.shells)
 
 
 def test_pending_reads_are_bounded() -> None:
@@ -224,7 +224,7 @@ def test_leader_bounds_forwarded_reads_too() -> None:
     shell = Shell(1, voters=(1, 2, 3, 4, 5), reads_pending_max=2).become_leader(acknowledged_by=(2, 3))
     for context in range(5):
         shell.step(ReadIndexRequest(ONE, TWO, Term(2), context))
-    assert shell.raft.status().reads_pending == 2
+    assert shell.raft.reads_pending == 2
 
 
 def test_reads_are_dropped_when_leadership_ends() -> None:

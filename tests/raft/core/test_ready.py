@@ -293,24 +293,11 @@ def test_uncommitted_tail_stays_bounded_without_a_majority() -> None:
             continue
         accepted += 1
     assert accepted == 10
-    assert cluster[1].raft.status().uncommitted_bytes <= 1000
+    assert cluster[1].raft.uncommitted_bytes <= 1000
     cluster.heal()
     cluster.tick(3)
     assert len(cluster[1].data()) == accepted
     cluster.assert_converged()
-
-
-def test_status_agrees_with_the_replica() -> None:
-    """`status` reports the replica's role, term, log positions and progress."""
-    shell = Shell(1).become_leader(acknowledged_by=(2,))
-    shell.propose(b"abc")
-    shell.run()
-    status = shell.raft.status()
-    assert (status.role, status.term, status.leader, status.vote) == (RaftRole.LEADER, 2, 1, 1)
-    assert (status.commit, status.applied, status.last_index, status.durable_index) == (2, 2, 3, 3)
-    assert status.uncommitted_bytes == 3
-    assert [p.replica for p in status.progress] == [1, 2, 3]
-    assert [p.match for p in status.progress] == [3, 2, 0]
 
 
 def test_cut_in_a_ready_starts_at_the_conflict() -> None:
