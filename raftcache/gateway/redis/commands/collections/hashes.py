@@ -11,8 +11,7 @@ from raftcache.gateway.redis.commands.arguments import CURSOR, add_decimals, par
 from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.replies import MAP, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.unordered import (
-    random_chunks,
-    read_random_count,
+    random_fields,
     remove_named,
     scan_fields,
 )
@@ -160,18 +159,7 @@ def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> Steps:
 
 def _hrandfield(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
     """Runs HRANDFIELD, which returns random fields. A negative count allows a field to repeat."""
-    if not options.left():
-        fields = _hash_to_read(view, key)
-        return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
-    count, with_values = read_random_count(options, b"WITHVALUES")
-    reply = ReplyBuilder(view)
-    for names, values in random_chunks(view, _hash_to_read(view, key), count):
-        if with_values:
-            reply.add_pairs(names, values)
-        else:
-            reply.add(names)
-        yield
-    return reply.finish()
+    return random_fields(view, key, options, ValueType.HASH, b"WITHVALUES", bytes)
 
 
 def _hscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:

@@ -12,6 +12,7 @@ from raftcache.gateway.redis.commands.collections.arguments import (
     MPOP_COUNT,
     MPOP_KEYS,
     TIMEOUT,
+    first_existing,
     parse_negatable,
     parse_pop_count,
     parse_timeout_seconds,
@@ -112,23 +113,17 @@ def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, 
 
 def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
     """Runs one attempt of BLPOP or BRPOP. Returns the key of the first list that exists and its element, or nil."""
-    for at, key in enumerate(keys, 1):
-        if view.get(key) is not None:
-            return [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    return NULL_ARRAY
+    key = yield from first_existing(view, keys)
+    return NULL_ARRAY if key is None else [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
 
 
 def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
     """Runs LMPOP. Returns the key of the first list that exists and up to `count` of its elements, or nil."""
-    for at, key in enumerate(keys, 1):
-        if view.get(key) is not None:
-            popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
-            return [key, popped]
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    return NULL_ARRAY
+    key = yield from first_existing(view, keys)
+    if key is None:
+        return NULL_ARRAY
+    popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
+    return [key, popped]
 
 
 def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count: int) -> Steps:

@@ -149,15 +149,25 @@ def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bo
     return (yield from pattern.matches_in_steps(name))
 
 
-def read_random_count(options: ArgumentReader, flag: bytes) -> tuple[int, bool]:
-    """Returns the count of HRANDFIELD or ZRANDMEMBER, and whether the option `flag`, such as WITHVALUES, follows it.
-    Raises: `CommandError`.
-    """
+def random_fields(
+    view: SlotView, key: bytes, options: ArgumentReader, value_type: ValueType, flag: bytes, show: ValueFormat
+) -> Steps:
+    """Runs HRANDFIELD or ZRANDMEMBER. With the option `flag`, each field has its value as `show` formats it."""
+    if not options.left():
+        fields = FieldMap(view.collection(key, value_type, counted=True))
+        return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
     count, with_values = parse_negatable(options.take()), options.accept(flag)
     options.finish()
     if with_values and abs(count) > INTEGER_MAX // 2:
         raise CommandError("ERR value is out of range")
-    return count, with_values
+    reply = ReplyBuilder(view)
+    for names, values in random_chunks(view, FieldMap(view.collection(key, value_type, counted=True)), count):
+        if with_values:
+            reply.add_pairs(names, [show(value) for value in values])
+        else:
+            reply.add(names)
+        yield
+    return reply.finish()
 
 
 def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chunk]:

@@ -11,8 +11,7 @@ from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.commands.collections.unordered import (
-    random_chunks,
-    read_random_count,
+    random_fields,
     remove_named,
     scan_fields,
 )
@@ -167,18 +166,7 @@ def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, r
 
 def _zrandmember(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
     """Runs ZRANDMEMBER, which returns random members. A negative count allows a member to repeat."""
-    if not options.left():
-        fields = FieldMap(sorted_set_to_read(view, key).collection)
-        return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
-    count, with_scores = read_random_count(options, b"WITHSCORES")
-    reply = ReplyBuilder(view)
-    for names, scores in random_chunks(view, FieldMap(sorted_set_to_read(view, key).collection), count):
-        if with_scores:
-            reply.add_pairs(names, [decode_score(score) for score in scores])
-        else:
-            reply.add(names)
-        yield
-    return reply.finish()
+    return random_fields(view, key, options, ValueType.ZSET, b"WITHSCORES", decode_score)
 
 
 def _zscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:

@@ -3,14 +3,13 @@
 The functions of the blocking commands, such as BZPOPMIN, make one attempt. The package `blocking` repeats them.
 """
 
-from collections.abc import Generator
 from typing import Final
 
 from raftcache.gateway.redis.commands.collections.arguments import (
-    ELEMENTS_PER_STEP,
     MPOP_COUNT,
     MPOP_KEYS,
     TIMEOUT,
+    first_existing,
     parse_pop_count,
     parse_timeout_seconds,
 )
@@ -34,7 +33,7 @@ def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> Steps:
 
 def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> Steps:
     """Runs one attempt of BZPOPMIN or BZPOPMAX. Returns [key, member, score] for the first key that exists, or nil."""
-    key = yield from _first_existing(view, keys)
+    key = yield from first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
@@ -45,7 +44,7 @@ def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> 
 
 def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps:
     """Runs ZMPOP. Returns the first key that exists and up to `count` of its members with their scores, or nil."""
-    key = yield from _first_existing(view, keys)
+    key = yield from first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
@@ -57,16 +56,6 @@ def _bzmpop(view: SlotView, timeout: bytes, keys: list[bytes], lowest: bool, cou
     """Runs BZMPOP once, without waiting. As in Redis, `timeout` is validated after the other arguments."""
     parse_timeout_seconds(timeout)
     return _zmpop(view, keys, lowest, count)
-
-
-def _first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, bytes | None]:
-    """Returns the first of `keys` that exists, whatever its type is, or None if none does."""
-    for at, key in enumerate(keys, 1):
-        if view.get(key) is not None:
-            return key
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    return None
 
 
 def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> Steps:
