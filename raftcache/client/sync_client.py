@@ -4,7 +4,7 @@ import os
 import threading
 from collections.abc import Iterable, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from raftcache.client.methods import SyncMethods
 from raftcache.client.model import ops
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from raftcache.client.pipelines import Pipeline
     from raftcache.client.watch import Watch
 
-T = TypeVar("T")
 
 _INHERITED_DRIVERS: list[SyncDriver] = []
 """The drivers inherited through a fork. This list keeps them from being garbage collected, which would close

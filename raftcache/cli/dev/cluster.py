@@ -335,7 +335,7 @@ def kill(processes: Iterable[ProcessIdentity]) -> None:
         raise CliError(f"processes {', '.join(str(process.pid) for process in left)} are still running after SIGKILL")
 
 
-def stop_node(cluster: DevCluster, node: DevNode) -> None:
+def stop_node(node: DevNode) -> None:
     """Shuts one node down cleanly with SIGTERM, and waits for it to exit. Raises: `CliError` on a timeout."""
     if node.process is None or not is_alive(node.process):
         return

@@ -687,7 +687,7 @@ def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> N
     from raftcache.cli.dev import cluster as dev_cluster
 
     def act(cluster: DevCluster, node: DevNode) -> str:
-        dev_cluster.stop_node(cluster, node)
+        dev_cluster.stop_node(node)
         dev_cluster.spawn(cluster, node)
         dev_cluster.wait_ready(cluster, [node])
         return f"restarted {node.name} (process {_pid_text(node)})"

@@ -13,7 +13,7 @@ import contextlib
 import json
 import os
 import re
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -126,16 +126,8 @@ def load(tag: str) -> DevCluster | None:
 
     Raises: `CliError` if the state file is unreadable.
     """
-    path = state_directory() / f"{tag}.json"
-    try:
-        return _decode(json.loads(path.read_text()))
-    except FileNotFoundError:
-        return None
-    except (ValueError, KeyError, TypeError, OSError) as error:
-        raise CliError(
-            f"{path} cannot be read: {error}",
-            hint="it lists the processes of a development cluster; look for `raftcache serve` among yours, then remove it",
-        ) from error
+    hint = "it lists the processes of a development cluster; look for `raftcache serve` among yours, then remove it"
+    return _read(state_directory() / f"{tag}.json", hint)
 
 
 def save(cluster: DevCluster) -> None:
@@ -167,13 +159,16 @@ def load_layout(directory: Path) -> DevCluster | None:
 
     Raises: `CliError` if its file is unreadable.
     """
-    path = directory / DATA_FILE
+    return _read(directory / DATA_FILE, "name another --data-dir")
+
+
+def _read(path: Path, hint: str) -> DevCluster | None:
     try:
         return _decode(json.loads(path.read_text()))
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, OSError) as error:
-        raise CliError(f"{path} cannot be read: {error}", hint="name another --data-dir") from error
+        raise CliError(f"{path} cannot be read: {error}", hint=hint) from error
 
 
 def write_file(path: Path, text: str) -> None:
@@ -218,30 +213,7 @@ def running_clusters() -> list[DevCluster]:
 
 def _encode(cluster: DevCluster) -> dict[str, Any]:
     """Returns a development cluster with its nodes and processes as the JSON document of its state file."""
-    return {
-        "schema": SCHEMA,
-        "tag": cluster.tag,
-        "directory": str(cluster.directory),
-        "ephemeral": cluster.ephemeral,
-        "shards": cluster.shards,
-        "settings": cluster.settings,
-        "supervisor": _encode_process(cluster.supervisor),
-        "nodes": [
-            {
-                "name": node.name,
-                "client": node.client,
-                "peer": node.peer,
-                "admin": node.admin,
-                "redis": node.redis,
-                "process": _encode_process(node.process),
-            }
-            for node in cluster.nodes
-        ],
-    }
-
-
-def _encode_process(process: ProcessIdentity | None) -> dict[str, Any] | None:
-    return None if process is None else {"pid": process.pid, "started": process.started}
+    return {"schema": SCHEMA, **asdict(cluster), "directory": str(cluster.directory)}
 
 
 def _decode(document: dict[str, Any]) -> DevCluster:
