@@ -7,7 +7,8 @@ may return values get three quarters of each limit, so that large results leave 
 from typing import Final
 
 from raftcache.statemachine.idempotency.index import IdempotencyIndex, UsageByUser
-from raftcache.statemachine.idempotency.records import LIMITS, LIMITS_AT, IdempotencyToken, u32_at
+from raftcache.statemachine.idempotency.records import LIMITS, LIMITS_AT, IdempotencyToken
+from raftcache.statemachine.model.layout import u32_at
 
 RESERVE_DIVISOR: Final = 8
 """The users get equal parts of this fraction of the budget, even if the copies of splits have overfilled it."""

@@ -12,9 +12,9 @@ from raftcache.statemachine.idempotency.records import (
     HEADS_AT,
     KEY_ID_BYTES,
     segment_hash,
-    u32_at,
     write_count,
 )
+from raftcache.statemachine.model.layout import u32_at
 
 NEVER_MS: Final = 1 << 61
 PARTITIONS: Final = 256

@@ -14,7 +14,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import UserId
-from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_IDEMPOTENCY, seal
+from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_IDEMPOTENCY, seal, u32_at
 
 IdempotencyToken = bytes
 """A write's idempotency key as it travels to the log: `key id | request hash | previous key hash | LIMITS`."""
@@ -111,11 +111,6 @@ def body_of(segment: bytes, key_id: bytes) -> bytes | None:
 def without_bodies(segment: bytes) -> bytes:
     """Returns a segment's record cut down to its heads and its checksum."""
     return segment[: HEADS_AT + write_count(segment) * HEAD_BYTES] + segment[-HASH_BYTES:]
-
-
-def u32_at(data: bytes, at: int) -> int:
-    """Returns the big-endian number at offset `at`. Compiled, this is ten times as fast as `int.from_bytes`."""
-    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
 
 
 def segment_hash(segment: bytes) -> int:

@@ -28,12 +28,11 @@ from raftcache.statemachine.idempotency.records import (
     body_of,
     segment_hash,
     segment_key,
-    u32_at,
     with_results,
     write_count,
 )
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.model.layout import TABLE_IDEMPOTENCY, is_sealed
+from raftcache.statemachine.model.layout import TABLE_IDEMPOTENCY, is_sealed, u32_at
 from raftcache.statemachine.model.result_codec import decode_cached_result, encode_revisions
 from raftcache.statemachine.model.results import Failure, Result
 

@@ -19,7 +19,7 @@ from typing import Final
 from raftcache.errors import Corruption
 from raftcache.formats import newer_version_error
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import TABLE_HASHES, damaged_record_error, seal, table_end, unseal
+from raftcache.statemachine.model.layout import TABLE_HASHES, damaged_record_error, seal, table_end, u32_at, unseal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
@@ -62,15 +62,15 @@ class SlotHash:
         """Counts a new record, and adds its checksum to the sum."""
         self.count += 1
         self.size += len(record)
-        self.high += _u32(record, -8)
-        self.low += _u32(record, -4)
+        self.high += u32_at(record, -8)
+        self.low += u32_at(record, -4)
 
     def subtract(self, record: bytes) -> None:
         """Takes a removed record out of the count and the sum. Its checksum must have been verified."""
         self.count -= 1
         self.size -= len(record)
-        self.high -= _u32(record, -8)
-        self.low -= _u32(record, -4)
+        self.high -= u32_at(record, -8)
+        self.low -= u32_at(record, -4)
 
     def hash(self) -> int:
         """Returns the sum of the checksums of the slot's records, modulo 2^128."""
@@ -234,11 +234,6 @@ class StateHash:
             slots = _SLOT.iter_unpack(body[1:])
             state._pages[page] = HashPage([SlotHash(count, high, low, size) for size, count, high, low in slots])
         return state
-
-
-def _u32(data: bytes, at: int) -> int:
-    """Reads a big-endian u32. Compiled, it takes a quarter of the time of `struct` or `int.from_bytes`."""
-    return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
 def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
