@@ -1226,7 +1226,7 @@ def share_lent_twice(patch: Patches) -> None:
 
 @_bug("SUBSCRIBE is confirmed before the publishers know of it", "NATS: interest spreads asynchronously", "tests")
 def subscribers_not_announced(patch: Patches) -> None:
-    patch.set(SubscriberNodes, "_announce", lambda self, ends_ns, publishers: self._on_granted(ends_ns))
+    patch.set(SubscriberNodes, "_announce", lambda self, ends_ns, publishers: self._extend_lease(ends_ns))
 
 
 @_bug("a late list of lease holders undoes an announcement", "memcached: a stale set after an invalidation", "tests")

@@ -73,7 +73,7 @@ class ScriptTransfer:
             done(failure)
 
     def restore(self, call: LeaderCall) -> None:
-        """Caches the long sources of an arriving call, and puts the others back. Raises: `ScriptNotCached`."""
+        """Caches the long sources of an arriving call, and replaces its hashes. Raises: `ScriptNotCached`."""
         for arguments in call.commands:
             if _has_long_source(arguments):
                 self.cache.add(call.user, arguments[1])

@@ -9,7 +9,8 @@ The price is a round trip for each command whose reply a script uses, which `spe
          ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
          ◄── `reply`
 
-The source may stand in place of the first three parts. If nothing follows it, it is only compiled.
+The process asks for the `source` unless it has compiled that script before. The node may instead send the source in
+place of the first three parts. SCRIPT LOAD sends only the source, which is then compiled and not run.
 
 Each message is a list of byte strings in the format of `pack`. The messages of the process have their length in front.
 

@@ -193,7 +193,7 @@ end
 
 -- Waits for the posted calls, and makes all later calls wait, because the script may now catch their errors.
 local function stop_posting()
-  if posted and posted > 0 then ask({ "name" }) end
+  if posted and posted > 0 then ask({ "name" }) end -- Any request will do: the node handles messages in order.
   posted = nil
 end
 
@@ -381,11 +381,11 @@ local by_source, by_name = {}, {} -- The compiled scripts. Only those in `by_nam
 -- in `compiled`.
 local function evaluate(request, first, last, compiled)
   local client_protocol, key_count = request[first + 1], tonumber(request[first + 2])
-  local script, result = compiled[request[first]], nil
-  protocol, seeded, posted, errors.line = 2, nil, compiled == by_name and 0 or nil, 1
+  local script, is_named, result = compiled[request[first]], compiled == by_name, nil
+  protocol, seeded, posted, errors.line = 2, nil, is_named and 0 or nil, 1
   if not script then
-    local text, chunk = compiled == by_name and ask({ "source" }) or request[first], nil
-    chunk, result = compile(text, SOURCE, compiled == by_name)
+    local text, chunk = is_named and ask({ "source" }) or request[first], nil
+    chunk, result = compile(text, SOURCE, is_named)
     script = chunk and { chunk = chunk, default_line = text:find("\n", 1, true) and "?" or 1 }
     compiled[request[first]] = script
   end

@@ -1,7 +1,7 @@
 """Runs many Lua scripts in one round trip to the Lua process, by speculation.
 
-A round trip costs more CPU time than all the rest of a short script, and an ordinary run needs one for each command
-that the script calls. So the scripts of all slots first go to the process in one message, with the values of their
+A round trip costs more CPU time than all the rest of a short script, and an ordinary run needs one for each reply
+that the script uses. So the scripts of all slots first go to the process in one message, with the values of their
 declared keys. There `predict.lua` predicts the replies of the most common commands. Each script comes back as a
 `Transcript`.
 
@@ -12,7 +12,7 @@ costs time, and every limit and permission is checked as usual.
     node ── "", `speculate`, for each group: ─► process
               number of keys, number of scripts
               for each key: key, value, TTL in milliseconds (0: none; -1: the key is absent)
-              for each script: number of parts, the parts of an ordinary request
+              for each script: number of parts, source, protocol, number of keys, keys, arguments
          ◄── `reply`, a packed list with one part for each script ──
 
 That part is empty if the run was given up. Otherwise it is a packed list: for each call its number of arguments, the
@@ -81,7 +81,7 @@ class ScriptGroup:
         self.size += len(key) + len(value or b"")
 
     def add_script(self, request: list[bytes], size: int) -> None:
-        """Adds the next script. `request` is its `ScriptRun.request`, and `size` the bytes of that request."""
+        """Adds the next script. `request` has its parts, beginning with the source, and `size` their bytes."""
         self.sources.append(request[0])
         self._script_parts.append(b"%d" % len(request))
         self._script_parts += request
@@ -157,7 +157,9 @@ class Speculator:
         self._in_flight.add(user)
         if not waiting:
             del self._waiting[user]
-        self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, _abort, partial(self._on_response, sent), user))
+        done = partial(self._on_response, sent)
+        # A speculative run must not send requests to the node, so the empty response aborts it.
+        self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, lambda _: [], done, user))
 
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
@@ -179,11 +181,6 @@ class Speculator:
                 found.append(transcript)
             at += len(group.sources)
             done(found)
-
-
-def _abort(request: list[bytes]) -> list[bytes]:
-    """Aborts the script, because a speculative run must not send requests to the node."""
-    return []
 
 
 def _decode_transcripts(data: bytes) -> list[Transcript | None]:

@@ -80,8 +80,9 @@ class SubscriberNodes:
         self._announcing: deque[tuple[int, int]] = deque()
         """For each recent renewal, when it takes effect even if a publisher is silent, and when it ends."""
         self._grants: dict[NodeId, int] = {}
-        """The time at which each lease that this node has granted ends. `_publishers` has the same for lists."""
+        """The time at which each lease that this node has granted ends."""
         self._publishers: dict[NodeId, int] = {}
+        """The time until which each publisher may use the list that it got from this node."""
         self._grantors: list[NodeId] = []
         self._holders: set[NodeId] = set()
         """The nodes that may have subscribers before `_list_ends_ns`."""
@@ -120,16 +121,16 @@ class SubscriberNodes:
             self._ask_grantors(partial(self._announce, now_ns + LEASE_NS), renews=True)
 
     def _announce(self, ends_ns: int, publishers: set[NodeId]) -> None:
-        """Has a renewal until `ends_ns` take effect once none of `publishers` can leave this node out."""
+        """Extends the lease to `ends_ns` once all `publishers` know of this node, or their lists have expired."""
 
         def on_responses(outcomes: dict[NodeId, RaftCacheError | None]) -> None:
             if not any(outcomes.values()):
-                self._on_granted(ends_ns)
+                self._extend_lease(ends_ns)
 
         self._announcing.append((self._clock.monotonic_ns() + PUBLISHER_NS, ends_ns))
         self._env.rpc.call_all(publishers, ANNOUNCE_SUBSCRIBERS, self._env.node_id, on_responses)
 
-    def _on_granted(self, ends_ns: int) -> None:
+    def _extend_lease(self, ends_ns: int) -> None:
         """Extends the lease, and confirms the subscriptions that wait for it."""
         # A new lease does not cover the time since the old one has ended.
         self.check_lease()
@@ -149,7 +150,7 @@ class SubscriberNodes:
                     self._grants[node], self._publishers[node] = now_ns + GRANT_NS, now_ns + PUBLISHER_NS
 
     def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool) -> None:
-        """Calls `SUBSCRIBER_LEASE`. If a majority responds, `done` gets all nodes that they name."""
+        """Once a majority responds, `done` gets the publishers if this `renews` the lease, and else the holders."""
         grantors = self._grantors
         responses: list[list[NodeId]] = []
 
@@ -234,7 +235,7 @@ class SubscriberNodes:
         self._announced_ns[holder] = self._clock.monotonic_ns()
 
     def _on_list(self, asked_ns: int, holders: set[NodeId]) -> None:
-        """Makes the requests that begin before this list expires wait only for `holders`."""
+        """Adopts the list `holders`. Requests that began before its expiry stop waiting for other nodes."""
         # An announcement may have overtaken the list.
         holders.update([each for each, at_ns in self._announced_ns.items() if at_ns >= asked_ns], [self._env.node_id])
         self._holders, self._list_ends_ns = holders, asked_ns + LIST_NS
@@ -275,7 +276,7 @@ class SubscriberNodes:
         self.check_lease()
         now_ns = self._clock.monotonic_ns()
         while self._announcing and self._announcing[0][0] <= now_ns:
-            self._on_granted(self._announcing.popleft()[1])
+            self._extend_lease(self._announcing.popleft()[1])
         while self._waiting and self._waiting[0][0] <= now_ns:
             self._waiting.popleft()[1](Unavailable(_NO_MAJORITY))
         if self._waiting or self._has_subscribers():
