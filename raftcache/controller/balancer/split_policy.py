@@ -40,7 +40,7 @@ hot, so a cluster that is busy everywhere is not split.
 """
 FOLLOWER_CPU_SHARE_MAX: Final = 0.25
 """A follower's node can relieve a hot leader only if it uses at most this share of the leader's CPU time, as under
-reads. Under plain writes it uses over 0.4, and would apply both halves in smaller batches.
+reads. Under plain writes it uses over a third even with deferred apply, and would apply both halves in smaller batches.
 """
 HOT_WAITS: Final = 3
 """A shard is split by load once it has been hot for this many times `balance.after`. The balancer needs that long to
