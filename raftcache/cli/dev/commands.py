@@ -423,12 +423,12 @@ def _note_if_possible(text: str) -> None:
 # --- From another terminal ----------------------------------------------------------------------------------------
 
 
-def _choose_tag(ctx: click.Context, tag: str | None) -> str:
+def _choose_tag(tag: str | None) -> str:
     """Returns the tag of the development cluster to act on: `--tag`, else the only cluster's, else the default tag.
 
     Raises: `UsageError` if there are several clusters and none has the default tag.
     """
-    wanted = dev_state.check_tag(tag) if tag else ctx.obj
+    wanted = dev_state.check_tag(tag) if tag else click.get_current_context().obj
     if wanted is not None:
         return str(wanted)
     tags = dev_state.all_tags()
@@ -534,7 +534,7 @@ def stop(ctx: click.Context, tag: str | None, every: bool, output: str) -> None:
     stopped = []
     # Other subcommands fall back to the only cluster. Here, one `dev stop` too many would then delete another cluster's
     # data.
-    for each in dev_state.all_tags() if every else [_choose_tag(ctx, tag or ctx.obj or DEFAULT_TAG)]:
+    for each in dev_state.all_tags() if every else [_choose_tag(tag or ctx.obj or DEFAULT_TAG)]:
         with locked(each):
             cluster = _load_cluster(each)
             dev_cluster.stop(cluster)
@@ -547,14 +547,17 @@ def stop(ctx: click.Context, tag: str | None, every: bool, output: str) -> None:
 
 
 Nodes = tuple[str, ...]
-_nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
 
 
-def _for_each_node(
-    ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
-) -> None:
+def _node_command(function: Callable[..., None]) -> click.Command:
+    """Declares a subcommand that acts on the named nodes."""
+    nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
+    return dev.command()(nodes_argument(tag_option(output_option(function))))
+
+
+def _for_each_node(tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str) -> None:
     """Calls `act` for each named node under the cluster's lock, and prints the outcome."""
-    chosen = _choose_tag(ctx, tag)
+    chosen = _choose_tag(tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)
         for node in [cluster.node(name) for name in names]:
@@ -571,12 +574,8 @@ def _set_paused(node: DevNode, paused: bool) -> None:
         raise CliError(f"{node.name} is dead", hint=f"`raftcache dev start {node.name}` brings it back")
 
 
-@dev.command()
-@_nodes_argument
-@tag_option
-@output_option
-@click.pass_context
-def kill(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
+@_node_command
+def kill(names: Nodes, tag: str | None, output: str) -> None:
     """Kill nodes (SIGKILL), like a crash.
 
     No acknowledged write is lost: each is on a majority's disks.
@@ -593,15 +592,11 @@ def kill(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None
         dev_cluster.kill([node.process])
         return f"killed {node.name} (process {node.process.pid})"
 
-    _for_each_node(ctx, tag, names, act, output)
+    _for_each_node(tag, names, act, output)
 
 
-@dev.command()
-@_nodes_argument
-@tag_option
-@output_option
-@click.pass_context
-def pause(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
+@_node_command
+def pause(names: Nodes, tag: str | None, output: str) -> None:
     """Pause nodes (SIGSTOP).
 
     They keep their connections and do not respond.
@@ -616,30 +611,25 @@ def pause(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
         _set_paused(node, True)
         return f"paused {node.name}"
 
-    _for_each_node(ctx, tag, names, act, output)
+    _for_each_node(tag, names, act, output)
 
 
-@dev.command()
-@_nodes_argument
-@tag_option
-@output_option
-@click.pass_context
-def resume(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
+@_node_command
+def resume(names: Nodes, tag: str | None, output: str) -> None:
     """Resume paused nodes (SIGCONT)."""
 
     def act(_: DevCluster, node: DevNode) -> str:
         _set_paused(node, False)
         return f"resumed {node.name}"
 
-    _for_each_node(ctx, tag, names, act, output)
+    _for_each_node(tag, names, act, output)
 
 
 @dev.command()
 @click.argument("names", metavar="[NODE]...", nargs=-1)
 @tag_option
 @output_option
-@click.pass_context
-def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
+def start(names: Nodes, tag: str | None, output: str) -> None:
     """Start dead nodes again with their data.
 
     Without NODE, all dead nodes start.
@@ -649,7 +639,7 @@ def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
     """
     from raftcache.cli.dev import cluster as dev_cluster
 
-    chosen = _choose_tag(ctx, tag)
+    chosen = _choose_tag(tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)
         nodes = [cluster.node(name) for name in names] or cluster.nodes
@@ -673,12 +663,8 @@ def _require_directory(cluster: DevCluster) -> None:
         )
 
 
-@dev.command()
-@_nodes_argument
-@tag_option
-@output_option
-@click.pass_context
-def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
+@_node_command
+def restart(names: Nodes, tag: str | None, output: str) -> None:
     """Stop nodes cleanly and start them again, one after the other.
 
     \b
@@ -692,7 +678,7 @@ def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> N
         dev_cluster.wait_ready(cluster, [node])
         return f"restarted {node.name} (process {_pid_text(node)})"
 
-    _for_each_node(ctx, tag, names, act, output)
+    _for_each_node(tag, names, act, output)
 
 
 @dev.command()
@@ -708,14 +694,13 @@ def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> N
 )
 @tag_option
 @output_option
-@click.pass_context
-def logs(ctx: click.Context, names: Nodes, follow: bool, lines: int, tag: str | None, output: str) -> None:
+def logs(names: Nodes, follow: bool, lines: int, tag: str | None, output: str) -> None:
     """Show the logs of nodes; without NODE, all logs merged by time.
 
     \b
     raftcache dev logs 2 -f
     raftcache dev logs -o json | jq 'select(.level == "warning")'
     """
-    cluster = _load_cluster(_choose_tag(ctx, tag))
+    cluster = _load_cluster(_choose_tag(tag))
     nodes = [cluster.node(name) for name in names] or cluster.nodes
     dev_logs.show(cluster, nodes, lines=lines, follow=follow, as_json=output == JSON)
