@@ -28,9 +28,9 @@ sys.path.insert(0, str(Path(__file__).parent))  # hatchling loads this file by i
 
 import spell_out
 
-COMPILER_FLAGS = ("-fno-plt",)
-"""Extra flags for the C compiler. Compiled code consists mostly of calls into the interpreter's library, and this saves
-a jump in each.
+COMPILER_FLAGS = ("-fno-plt", "-fvisibility=hidden")
+"""Extra flags for the C compiler. The first saves a jump in each call into the interpreter's library. The second lets
+compiled functions call each other directly, and be inlined.
 """
 
 MODULE_SOURCES = "__native_raftcache*.c"
