@@ -2086,7 +2086,7 @@ def readers_wait_for_a_batch(patch: Patches) -> None:
 @_bug("the limit of batches in flight follows the longest round trip", "TCP: bufferbloat", "tests")
 def queueing_raises_the_limit(patch: Patches) -> None:
     def on_round_trip(self: InFlightLimit, *, began_ns: int, now_ns: int) -> None:
-        self.batches = max(self.batches, self._batches_min * (now_ns - began_ns) // self._step_ns)
+        self.batches = max(self.batches, self._batches_per_ms * (now_ns - began_ns) // 1_000_000)
 
     patch.set(InFlightLimit, "on_round_trip", on_round_trip)
 

@@ -7,6 +7,8 @@ grow with the load, and make batches smaller just when CPU time is scarce.
 
 from typing import Final
 
+from raftcache.clock import NS_PER_MS
+
 BATCHES_MAX: Final = 32
 """The limit grows no further. It is half the number of entries by which a follower that serves reads may lag."""
 PERIOD_NS: Final = 500_000_000
@@ -14,19 +16,21 @@ PERIOD_NS: Final = 500_000_000
 
 
 class InFlightLimit:
-    """Allows `batches_min` batches for each whole `step_ns` of the round trip, and never fewer."""
+    """Allows `batches_per_ms` batches for each whole millisecond of the round trip, and at least `batches_min`. A shorter
+    round trip is mostly CPU time.
+    """
 
-    def __init__(self, *, batches_min: int, step_ns: int) -> None:
+    def __init__(self, *, batches_min: int, batches_per_ms: int) -> None:
         self.batches = self._batches_min = batches_min
-        self._step_ns = step_ns
+        self._batches_per_ms = batches_per_ms
         self._period_ends_ns = 0
         self._lowest = batches_min
         """The limit for the shortest round trip of the current period."""
 
     def on_round_trip(self, *, began_ns: int, now_ns: int) -> None:
         """Lowers the limit at once, or raises it at the end of a period."""
-        steps = (now_ns - began_ns) // self._step_ns
-        batches = max(self._batches_min, min(self._batches_min * steps, BATCHES_MAX))
+        round_trip_ms = (now_ns - began_ns) // NS_PER_MS
+        batches = max(self._batches_min, min(self._batches_per_ms * round_trip_ms, BATCHES_MAX))
         if now_ns >= self._period_ends_ns:
             self.batches, self._lowest, self._period_ends_ns = self._lowest, batches, now_ns + PERIOD_NS
         self.batches, self._lowest = min(self.batches, batches), min(self._lowest, batches)

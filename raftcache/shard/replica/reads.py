@@ -58,8 +58,8 @@ FOLLOWER_LAG_ENTRIES_MAX: Final = 64
 follower lags only by the few entries that its leader has in flight.
 """
 assert FOLLOWER_LAG_ENTRIES_MAX >= 2 * BATCHES_MAX
-ROUND_TRIP_STEP_NS: Final = 250_000
-"""The round trip for which `read_rounds_in_flight_max` rounds are enough. It is a few times the CPU time of a round."""
+ROUNDS_PER_MS: Final = 4
+"""The rate of rounds over a slow network. The time between two is a few times the CPU time of one."""
 _PARKED: Final = -1
 
 
@@ -87,7 +87,7 @@ class PendingReads:
         """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
         go to the next leader.
         """
-        self._limit = InFlightLimit(batches_min=env.settings.read_rounds_in_flight_max, step_ns=ROUND_TRIP_STEP_NS)
+        self._limit = InFlightLimit(batches_min=env.settings.read_rounds_in_flight_max, batches_per_ms=ROUNDS_PER_MS)
         self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
         """Until this time a follower accepts no linearizable reads, because some have waited too long."""

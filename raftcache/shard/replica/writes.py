@@ -59,8 +59,6 @@ REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
 `limits.value_bytes_max`. Large replies make an entry slow to apply, which delays the next entry.
 """
-ROUND_TRIP_STEP_NS: Final = 1_000_000
-"""The commit latency for which `batches_in_flight_max` entries are enough: that of a fast disk on a local network."""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 """The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
 
@@ -105,7 +103,8 @@ class PendingWrites:
         """The gate of the client cache, or None if no client can have a key of this shard in its cache."""
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """The requests of each proposed entry that is not applied yet, by the entry's index and term."""
-        self._limit = InFlightLimit(batches_min=env.settings.raft.batches_in_flight_max, step_ns=ROUND_TRIP_STEP_NS)
+        batches = env.settings.raft.batches_in_flight_max
+        self._limit = InFlightLimit(batches_min=batches, batches_per_ms=batches)
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """The index, term and proposal time of the entry whose commit latency is being measured. Only one is timed at a
         time, so that the others cost nothing.

@@ -18,7 +18,7 @@ def begin(node: InProcessNode, operation: Operation) -> PendingRequest:
     return asked
 
 
-def after_round_trips(number: int, operation: Operation, round_trip_ms: int) -> InProcessNode:
+def after_round_trips(number: int, operation: Operation, round_trip_ms: float) -> InProcessNode:
     """Returns a node whose requests have taken `round_trip_ms` for two periods. Node 1 leads."""
     nodes = InProcessCluster(3, entry_bytes_max=4096)
     nodes.make_leader(nodes[1])
@@ -26,7 +26,7 @@ def after_round_trips(number: int, operation: Operation, round_trip_ms: int) -> 
         nodes.tick()
         begin(nodes[number], operation)
         for node in nodes:
-            node.clock.advance_ns(round_trip_ms * NS_PER_MS)
+            node.clock.advance_ns(int(round_trip_ms * NS_PER_MS))
         nodes.run()
     nodes[number].network.sent.clear()
     return nodes[number]
@@ -35,7 +35,7 @@ def after_round_trips(number: int, operation: Operation, round_trip_ms: int) -> 
 @pytest.mark.parametrize(
     ("round_trip_ms", "value_bytes", "entries"), [(0, 1, 2), (3, 1, 6), (50, 1, BATCHES_MAX), (50, 4096, 2)]
 )
-def test_small_entries_in_flight_grow_with_the_round_trip(round_trip_ms: int, value_bytes: int, entries: int) -> None:
+def test_small_entries_in_flight_grow_with_the_round_trip(round_trip_ms: float, value_bytes: int, entries: int) -> None:
     """Writes that arrive one by one get their own entries up to the limit, which full entries do not raise."""
     leader = after_round_trips(1, Put(b"k", b"v"), round_trip_ms)
     writes = [begin(leader, Put(b"k", bytes(value_bytes))) for _ in range(40)]
@@ -45,8 +45,8 @@ def test_small_entries_in_flight_grow_with_the_round_trip(round_trip_ms: int, va
 
 
 @pytest.mark.parametrize("number", [1, 3], ids=["leader", "follower"])
-@pytest.mark.parametrize(("round_trip_ms", "rounds"), [(0, 1), (1, 4), (50, BATCHES_MAX)])
-def test_rounds_in_flight_grow_with_the_round_trip(number: int, round_trip_ms: int, rounds: int) -> None:
+@pytest.mark.parametrize(("round_trip_ms", "rounds"), [(0, 1), (0.9, 1), (1, 4), (50, BATCHES_MAX)])
+def test_rounds_in_flight_grow_with_the_round_trip(number: int, round_trip_ms: float, rounds: int) -> None:
     """Reads that arrive one by one get their own rounds up to the limit."""
     node = after_round_trips(number, Get(b"k"), round_trip_ms)
     reads = [begin(node, Get(b"k")) for _ in range(40)]
@@ -58,7 +58,7 @@ def test_rounds_in_flight_grow_with_the_round_trip(number: int, round_trip_ms: i
 
 def test_queueing_does_not_raise_the_limit() -> None:
     """One short round trip in each period keeps the limit low, however long the others take."""
-    limit = InFlightLimit(batches_min=2, step_ns=NS_PER_MS)
+    limit = InFlightLimit(batches_min=2, batches_per_ms=2)
     for number in range(100):
         now_ns = number * PERIOD_NS // 10
         limit.on_round_trip(began_ns=now_ns - (1 if number % 10 == 5 else 20) * NS_PER_MS, now_ns=now_ns)
@@ -96,7 +96,7 @@ def test_build_that_confuses_rounds_is_caught() -> None:
 
 def test_one_short_round_trip_lowers_the_limit_at_once() -> None:
     """Only a rise waits for the end of a period."""
-    limit, found = InFlightLimit(batches_min=2, step_ns=NS_PER_MS), []
+    limit, found = InFlightLimit(batches_min=2, batches_per_ms=2), []
     for now_ns, round_trip_ms in [(PERIOD_NS, 5), (2 * PERIOD_NS, 5), (2 * PERIOD_NS + 1, 1)]:
         limit.on_round_trip(began_ns=now_ns - round_trip_ms * NS_PER_MS, now_ns=now_ns)
         found.append(limit.batches)
