@@ -315,10 +315,10 @@ class RedisConnection(ClientSocket):
         """Starts as many commands as one event-loop iteration allows. Returns True if there is nothing more to start,
         because the input holds no complete command or the connection is quitting.
         """
-        if self._env.node.is_removed():
+        if self._scheduler.is_node_removed:
             self._quitting = True
         parser, client = self._parser, self.client
-        client.checked_database = ""
+        client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self._quitting:
@@ -460,6 +460,9 @@ class ConnectionScheduler:
         self.ready: list[RedisConnection] = []
         """The connections that wait for their turn, in the order in which they are served."""
         self.permits: InputPermits = InputPermits(env.limiter.limits.in_flight_bytes_max // 4)
+        self.is_node_removed = False
+        self.namespaces_epoch = 0
+        """This and `is_node_removed` are read from the cluster metadata once for all connections of an iteration."""
         self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:
@@ -475,14 +478,21 @@ class ConnectionScheduler:
 
     def _serve_anonymous(self, connection: RedisConnection) -> None:
         """Gives a turn to a connection that has not signed in."""
+        self._serve(connection, self._begin_iteration())
+
+    def _begin_iteration(self) -> int:
+        """Prepares what the connections share, and returns the monotonic time."""
+        env = self.env
+        self.is_node_removed, self.namespaces_epoch = env.node.is_removed(), env.gateway.routes.namespaces_epoch()
         self.budget.restart()
-        self._serve(connection, self.env.gateway.clock.monotonic_ns())
+        return env.gateway.clock.monotonic_ns()
 
     def turn(self) -> None:
         """Serves the waiting connections until `budget` is spent. The rest are first in the next iteration."""
-        now_ns = self.env.gateway.clock.monotonic_ns()
+        if not self.ready:
+            return
+        now_ns = self._begin_iteration()
         ready, self.ready = self.ready, []
-        self.budget.restart()
         for position, connection in enumerate(ready):
             if position and self.budget.spent():
                 self.ready = ready[position:] + self.ready

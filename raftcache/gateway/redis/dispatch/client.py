@@ -120,8 +120,9 @@ class RedisClient(ClientState):
 
         self.pinned = False
         """Whether the client's last command on keys used a database that is a pinned namespace."""
-        self.checked_database = ""
-        """The database for which `pinned` was last updated in this turn of the connection, or ""."""
+        self._checked_database = ""
+        """The database for which `pinned` was last updated in `_namespaces_epoch`, or ""."""
+        self._namespaces_epoch = 0
         self._given_up_ns = 0
         """Until this time, a command fails at once instead of waiting for an unknown database."""
         self._running_count = 0
@@ -277,13 +278,18 @@ class RedisClient(ClientState):
         # Checking a script for another database would change the rights with which earlier scripts are sent.
         return bool(self.transaction.selected)
 
+    def note_namespaces_epoch(self, epoch: int) -> None:
+        """Makes the next command look its database up again if the list of namespaces has changed."""
+        if epoch != self._namespaces_epoch:
+            self._namespaces_epoch, self._checked_database = epoch, ""
+
     def _update_database_kind(self) -> bool:
         """Updates `pinned`, and returns whether the next command on keys may start. The command must wait if this node
         does not know its database yet. If `pinned` would change, it must also wait for the earlier commands to finish.
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace
-        if name == self.checked_database:
+        if name == self._checked_database:
             return True
         pinned = self.services.databases.is_pinned(name)
         if pinned is None:
@@ -295,7 +301,7 @@ class RedisClient(ClientState):
             if not transaction.selected and transaction.sizes.slots():
                 transaction.refused = True
             self.pinned = pinned
-        self.checked_database = name
+        self._checked_database = name
         return True
 
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
@@ -311,7 +317,7 @@ class RedisClient(ClientState):
 
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Retries a command that had to wait for its database, for CLIENT TRACKING or for earlier commands."""
-        self._exclusive, self.checked_database = None, ""
+        self._exclusive, self._checked_database = None, ""
         self._start(arguments, pending)
         self.connection.request_turn()
 

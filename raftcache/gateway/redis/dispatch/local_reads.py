@@ -116,6 +116,8 @@ class LocalReads:
 
     def turn(self) -> None:
         """Serves the reads that have their read index, until the turn's time or bytes are spent."""
+        if not self._ready:
+            return
         self._budget.restart()
         while self._ready and not self._budget.spent():
             read, read_index, restarts = self._ready.popleft()
