@@ -90,7 +90,7 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     servers.nodes.run()
     servers.nodes.lose_answers = lambda call: False
     server = servers.by_node[next(each for each in servers.nodes if not each.leads())]
-    close = CloseSession(server.dispatcher._write_queues[SHARD, True, False].session.id, Requester(REDIS_SERVER))
+    close = CloseSession(server.dispatcher._write_queues[SHARD, "small"].session.id, Requester(REDIS_SERVER))
     deadline_ns = server.env.gateway.clock.monotonic_ns() + 10**9
     server.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")

@@ -82,7 +82,7 @@ class Dispatcher(SenderContext):
         """The requests to route in the next call of `turn`."""
         self._backing_off: list[SlotRequest] = []
         """The requests that wait `RETRY_DELAY_SECONDS` for their next attempt."""
-        self._write_queues: dict[tuple[ShardId, bool, bool], WriteQueue] = {}
+        self._write_queues: dict[tuple[ShardId, str], WriteQueue] = {}
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()

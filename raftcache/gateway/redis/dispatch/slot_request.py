@@ -170,9 +170,11 @@ class SlotRequest:
         self.owner.requeue(parts, 1)
         self.owner.on_finished(self.slot)
 
-    def write_queue_key(self) -> tuple[ShardId, bool, bool]:
-        """Returns what identifies the `WriteQueue` of a routed write."""
-        return self.shard, self.small_reply, self.small_reply and self.is_bulk
+    def write_queue_key(self) -> tuple[ShardId, str]:
+        """Returns the shard and the name of the `WriteQueue` of a routed write."""
+        if not self.small_reply:
+            return self.shard, "large"
+        return self.shard, "bulk" if self.is_bulk else "small"
 
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""

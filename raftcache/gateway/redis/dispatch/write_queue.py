@@ -4,10 +4,10 @@ All Redis clients of a node share its sessions, so no client may fill one. A ses
 write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has three
 write queues, each with its own session:
 
-- One is for writes whose replies are always small, such as SET and INCR. Its session never fills.
-- One is for such writes in deep pipelines, which take most of a session's sequence numbers.
-- One is for all other writes. The larger their recent replies were, the fewer of them are in flight at once, down to
-  one.
+- `small` is for writes whose replies are always small, such as SET and INCR. Its session never fills.
+- `bulk` is for such writes in deep pipelines, which take most of a session's sequence numbers.
+- `large` is for all other writes. The larger their recent replies were, the fewer of them are in flight at once,
+  down to one.
 
 In each, writes leave in the order in which they started.
 """
