@@ -220,9 +220,10 @@ def _header_crc(batch: bytes | bytearray) -> int:
 def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
     """Returns the number of whole sectors of zeros in the payload of a batch that starts at `offset` of its file."""
     first = BATCH_HEADER_BYTES + -(offset + BATCH_HEADER_BYTES) % SECTOR_BYTES
-    if all(batch[first::SECTOR_BYTES]):
-        return 0
-    return len([at for at in range(first, len(batch), SECTOR_BYTES) if batch.startswith(_BLANK_SECTOR, at)])
+    first_bytes, count, sector = batch[first::SECTOR_BYTES], 0, -1
+    while (sector := first_bytes.find(0, sector + 1)) >= 0:
+        count += batch.startswith(_BLANK_SECTOR, first + sector * SECTOR_BYTES)
+    return count
 
 
 # --- Records --------------------------------------------------------------------------------------------------------
