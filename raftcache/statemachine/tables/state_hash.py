@@ -12,7 +12,7 @@ Caveat: the sum detects damage and divergence. It does not withstand an attacker
 """
 
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from struct import Struct
 from typing import Final
 
@@ -28,15 +28,13 @@ HASH_MASK = (1 << 128) - 1
 
 PAGE_SLOTS: Final = 64
 PAGE_VERSION = 1
-_PAGE = Struct(">B" + "qI12s" * PAGE_SLOTS)
+_PAGE = Struct(">B" + "qIQI" * PAGE_SLOTS)
 """The body of a stored hash page: a version, then each slot's size, record count and sum of hashes."""
 _SLOT = Struct(">qIQI")
-"""One slot in a stored hash page: its size, its record count, and the high 64 and low 32 bits of its sum."""
-_SUM_BYTES: Final = 12
-"""The bytes in which the sum of a slot's checksums is stored. They suffice for 2^32 records, which is more than any
-node has memory for.
+"""One slot in a stored hash page: its size, its record count, and the high 64 and low 32 bits of its sum. They
+suffice for 2^32 records, which is more than any node has memory for.
 """
-_SUM_MASK = (1 << 96) - 1
+_HIGH_BITS: Final = 0xFFFF_FFFF_FFFF_FFFF
 _LOW_BITS: Final = 0xFFFF_FFFF
 _EMPTY_PAGE = bytes([PAGE_VERSION]) + bytes(_PAGE.size - 1)
 
@@ -237,21 +235,16 @@ class StateHash:
 
 
 def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
-    """Encodes page `number` with a single `pack`. Slot by slot, a full flush would block the event loop for 30 ms.
-
-    Raises: `Corruption` if a slot has a negative count, or a hash without records.
-    """
-    counts, sums = [slot_hash.count for slot_hash in slot_hashes], [slot_hash.hash() for slot_hash in slot_hashes]
-    if min(counts) <= 0:
-        for slot, (count, total) in enumerate(zip(counts, sums, strict=True), number * PAGE_SLOTS):
-            if count < 0 or (total and not count):
-                raise Corruption(
-                    f"slot {slot} has {count} records, and their hash is {total:#x}: what was replaced or deleted was not what "
-                    "had been written; this replica rebuilds from checkpoint and log, or from its peers"
-                )
-    hashes = [(total & _SUM_MASK).to_bytes(_SUM_BYTES, "big") for total in sums]
-    sizes = [slot_hash.size for slot_hash in slot_hashes]
-    return _PAGE.pack(PAGE_VERSION, *chain.from_iterable(zip(sizes, counts, hashes, strict=True)))
+    """Encodes page `number`. Raises: `Corruption` if a slot has a negative count, or a hash without records."""
+    fields = [PAGE_VERSION]
+    for slot, each in enumerate(slot_hashes, number * PAGE_SLOTS):
+        if each.count < 0 or (not each.count and each.hash()):
+            raise Corruption(
+                f"slot {slot} has {each.count} records, and their hash is {each.hash():#x}: what was replaced or deleted "
+                "was not what had been written; this replica rebuilds from checkpoint and log, or from its peers"
+            )
+        fields += (each.size, each.count, (each.high + (each.low >> 32)) & _HIGH_BITS, each.low & _LOW_BITS)
+    return _PAGE.pack(*fields)
 
 
 def page_key(page: int) -> bytes:
