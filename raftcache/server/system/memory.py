@@ -13,6 +13,7 @@ Caveat: without a cgroup, other processes on the machine are not seen.
 
 import contextlib
 import ctypes
+import io
 import mmap
 import os
 from collections.abc import Iterator
@@ -134,7 +135,8 @@ def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, CgroupLayout
 def _read_text(path: Path) -> str:
     """Returns a file's text without surrounding whitespace, or an empty string if it cannot be read."""
     try:
-        return os.fsdecode(path.read_bytes()).strip()
+        with io.FileIO(path) as file:
+            return os.fsdecode(file.readall()).strip()
     except OSError:
         return ""
 

@@ -87,7 +87,7 @@ def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
     clock = ManualClock()
     memory = MemoryMonitor(0, clock, process(tmp_path, *LAYOUTS["2, container"]))
     clock.advance_ns(NS_PER_SECOND)
-    with patch.object(Path, "read_bytes", side_effect=OSError(errno.EMFILE, "too many")):
+    with patch("io.FileIO", side_effect=OSError(errno.EMFILE, "too many")):
         assert (200 * MIB, 300 * MIB) == (memory.free_bytes(), memory.limit_bytes)
     assert 200 * MIB == memory.free_bytes()
 
