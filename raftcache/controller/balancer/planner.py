@@ -291,6 +291,7 @@ class _Planner:
                 # Skip the catalog: it is small, and a new leader of it would have to observe all nodes from scratch.
                 if (
                     number == CATALOG_SHARD
+                    or self._by_id[number] is self._kept.get(source)
                     or not scores.move_improves(number, source, targets[0])
                     or not self._may_move(number)
                 ):

@@ -193,3 +193,15 @@ def test_redis_commands_count_for_their_node(command: str, senders: tuple[int, .
     configure(nodes, "balance.after 1s")
     wires = [servers.connect(nodes[each]) for each in senders]
     assert expected == preferred_under(nodes, lambda: [wire.call(command) for wire in wires])
+
+
+@pytest.mark.parametrize("sender", range(3))
+def test_new_node_does_not_take_the_replica_of_the_main_sender(sender: int) -> None:
+    """Its clients would lose their local reads, and the leader could not return."""
+    model = with_sender()
+    model.senders[1] = {sender: 1}
+    model.run(10)
+    model.grow(1)
+    moves = model.run(20)
+    assert 3 in [each.target for each in moves]
+    assert sender not in [each.source for each in moves if each.shard == 1]
