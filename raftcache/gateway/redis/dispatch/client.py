@@ -231,6 +231,8 @@ class RedisClient(ClientState):
         # Deep pipelines must not bring the node to the point at which it throttles everybody.
         may_deepen = max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
         may_deepen = may_deepen and limiter.in_flight < self._throttle_calls // 2
+        # Commands in flight have about the same deadline, which so many reads from the disk could miss.
+        may_deepen = may_deepen and not self.env.node.env.prefetcher.cold_seconds
         return len(self._pending) - (self._light_count if may_deepen else 0) < IN_FLIGHT_MAX
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> PendingReply:

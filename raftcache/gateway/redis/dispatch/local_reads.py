@@ -227,6 +227,8 @@ class LocalReads:
         deadline_ns = self._context.deadline_of(read)
         if isinstance(error, NotCached) and read.parts()[0].fast_path is not None and restarts < RESTARTS_MAX:
             self._env.node.env.prefetcher.wait(partial(self._make_ready, read, read_index, restarts + 1), deadline_ns)
+        elif isinstance(error, NotCached) and read.is_bulk and len(read.parts()) > 1:
+            self._context.on_error(read, error)  # Its parts return in smaller groups, each with a deadline of its own.
         elif isinstance(error, (NotLeader, Unavailable)):
             self._on_response(read, error)
         else:

@@ -1,6 +1,7 @@
 """Redis commands on pages that are not cached: they reply as ever, and the event loop waits for no page."""
 
 import gc
+from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
@@ -269,3 +270,24 @@ def test_concurrent_writes_on_cold_pages_each_take_effect_once() -> None:
         wire.send(*commands)
     replies = sorted(wire.replies(len(commands))[1:-1] for wire in wires)
     assert [[count] * 30 for count in range(2, 8)] == replies
+
+
+@pytest.mark.parametrize(
+    ("command", "reply", "known"),
+    [("HGET {} f", b"1", True), ("HGET {} f", b"1", False), ("HINCRBY {} f 1", 2, True), ("SET {} v", b"OK", True)],
+)
+def test_a_deep_pipeline_on_a_slow_disk_may_outlast_one_deadline(command: str, reply: object, known: bool) -> None:
+    """The disks finish one group of reads in each tick, so the commands must not all share a deadline."""
+    servers = RedisServers(kind="pinned", settings=RedisSection(deadline_ms=2_000))
+    wire, names = servers.connect(), [f"k{number}" for number in range(1000)]
+    wire.pipeline(*[f"HSET {name} f 1" for name in names])
+    make_cold(servers.nodes, known=known)
+    if known:
+        wire.call("HGET k0 f")
+    wire.send(*[command.format(name) for name in names])
+    for _ in range(200):
+        with ExitStack() as disks:
+            for node in servers.nodes:
+                disks.enter_context(node.page_cache.hanging())
+            servers.tick()
+    assert {reply} == set(wire.replies(len(names)))
