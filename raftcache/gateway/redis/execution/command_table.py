@@ -252,7 +252,7 @@ class RedisCommand(Generic[AnyClient]):
         """Whether a RESP2 client may send the command while it has subscriptions."""
         self.pipelined = pipelined
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
-        self.is_fast: bool = ("fast" in self.flags or fast_path is not None) and "pubsub" not in self.flags
+        self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
         self.paced = paced or multi_slot is not None
         """Whether the command processes its arguments a few at a time, and so may have more than `STEP_ARGUMENTS_MAX`.
         """
