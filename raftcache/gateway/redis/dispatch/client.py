@@ -368,7 +368,7 @@ class RedisClient(ClientState):
                 self._publishers.add(pending)
             self._run_here(call, None, pending)
         elif command.serve is not None or wait is not None:
-            self._exclusive, pending.blocks = pending, wait is not None
+            self._exclusive, pending.blocks = pending, True
             self.after_earlier(pending, partial(self._run_here, call, wait, pending))
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(command, call.arguments, 1)
@@ -449,7 +449,7 @@ class RedisClient(ClientState):
     def _run_here(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Starts a command that has `serve`, or that blocks."""
         if wait is None:
-            self.last_served = pending
+            self.last_served, pending.blocks = pending, False
             self.serve(call, partial(self._complete_with_value, pending))
         else:
             if self.tracking is not None and not call.command.writes:

@@ -41,7 +41,7 @@ class PendingReply:
         self.silent = False
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
-        """Whether the command is a blocking one, such as BLPOP. Pub/sub messages may overtake its reply."""
+        """Whether the command blocks, like BLPOP, or waits to run exclusively. Pub/sub messages may overtake its reply."""
         self.is_light = False
         """Whether only its bytes count against the limits of a pipeline (`RedisClient.is_ready`)."""
         self.is_publish = False

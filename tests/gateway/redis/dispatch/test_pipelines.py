@@ -250,3 +250,11 @@ def test_a_build_whose_exec_is_overtaken_is_caught() -> None:
     """The simulator needs several long seeds for it."""
     with broken("pipelined_exec_overtaken"), pytest.raises(AssertionError, match="abc"):
         test_a_refused_transaction_leaves_its_neighbours_alone(0)
+
+
+def test_no_message_follows_the_confirmation_of_a_pipelined_unsubscribe() -> None:
+    """Client libraries drop such a message, or take it for a reply."""
+    wire = RedisServers().connect()
+    wire.pipeline("HELLO 3", "SUBSCRIBE c")
+    wire.send("PUBLISH c 1", "PUBLISH c 2", "UNSUBSCRIBE c")
+    assert [b"unsubscribe", b"c", 0] == list(wire.replies(5)[-1])
