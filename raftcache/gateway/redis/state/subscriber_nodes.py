@@ -40,6 +40,7 @@ PUBLISHER_NS: Final[int] = NS_PER_SECOND
 """`LIST_NS` plus 11 % for clock drift. A silent publisher delays a renewal this long, which `LEASE_NS` must allow."""
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 """How long a command waits for other nodes: longer than `GRANT_NS`, and less than clients' timeouts of 5 s."""
+PIPELINED_MIN: Final = 16
 PIPELINED_MAX: Final = 128
 PIPELINED_BYTES_MAX: Final = 32 << 10
 """Pipelined messages take only a small part of the requests and bytes that a link between nodes has in flight."""
@@ -91,6 +92,8 @@ class SubscriberNodes:
         self._announced_ns: dict[NodeId, int] = {}
         """When each holder last announced itself here."""
         self._requests: dict[_NodesRequest, None] = {}
+        self._window = PIPELINED_MIN
+        """The limit on pipelined messages. It grows only while responses are prompt: each may have many receivers."""
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
         env.rpc.serve(ANNOUNCE_SUBSCRIBERS, self._on_announcement)
@@ -194,7 +197,7 @@ class SubscriberNodes:
 
     def has_capacity_for(self, size: int) -> bool:
         """Returns whether a client that has a message in flight may send another of `size` bytes."""
-        return len(self._requests) < PIPELINED_MAX and size <= PIPELINED_BYTES_MAX
+        return len(self._requests) < self._window and size <= PIPELINED_BYTES_MAX
 
     def _start(self, request: _NodesRequest) -> None:
         nodes = self._env.node.require_engine().metadata.nodes
@@ -250,6 +253,8 @@ class SubscriberNodes:
     def _maybe_finish(self, request: _NodesRequest) -> None:
         if not request.missing and request in self._requests:
             del self._requests[request]
+            is_prompt = self._clock.monotonic_ns() - request.begun_ns < TIMEOUT_NS // 10
+            self._window = min(self._window + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
             request.message = None  # A silent node's RPC keeps the request until its deadline.
             request.done(list(request.responses.values()))
 
@@ -272,6 +277,7 @@ class SubscriberNodes:
     def _tick(self) -> None:
         """Renews the lease, fails what is overdue, and asks whether the nodes that are slow to respond hold a lease."""
         self._ticking = False
+        self._window = self._window if self._requests else PIPELINED_MIN
         self.start_timer()
         self.check_lease()
         now_ns = self._clock.monotonic_ns()

@@ -133,6 +133,7 @@ def with_held_messages() -> tuple[RedisServers, Wire]:
     subscriber = servers.connect(leader)
     subscriber.call("SUBSCRIBE c")
     servers.connect().call("SET k v")
+    servers.connect().pipeline(*["PUBLISH other m"] * PIPELINED_MAX)  # Opens the window.
     servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number and call.target == leader.node
     return servers, subscriber
 
@@ -258,3 +259,17 @@ def test_no_message_follows_the_confirmation_of_a_pipelined_unsubscribe() -> Non
     wire.pipeline("HELLO 3", "SUBSCRIBE c")
     wire.send("PUBLISH c 1", "PUBLISH c 2", "UNSUBSCRIBE c")
     assert [b"unsubscribe", b"c", 0] == list(wire.replies(5)[-1])
+
+
+def test_pipelined_messages_do_not_time_out_at_a_node_with_many_subscribers() -> None:
+    """That node delivers two messages in a tick."""
+    servers, _ = with_held_messages()
+    nodes, wire = servers.nodes, servers.connect()
+    servers.tick()
+    wire.send(*["PUBLISH c m"] * 200)
+    for _ in range(110):
+        servers.tick()
+        delivered, nodes.held = nodes.held[:2], nodes.held[2:]
+        for call in delivered:
+            nodes.let_go(call)
+    assert [1] * 200 == wire.replies(200)
