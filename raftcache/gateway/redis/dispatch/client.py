@@ -142,7 +142,7 @@ class RedisClient(ClientState):
         self._publishers: set[PendingReply] = set()
         """The unfinished PUBLISHes, and EXECs with one, that are not exclusive."""
         self.last_served: PendingReply = PendingReply(0, 0, [], 0)
-        """The command whose `serve` was started last."""
+        """The command whose `serve` was started last. EXEC finds its own place in the pipeline here."""
         self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
@@ -228,12 +228,14 @@ class RedisClient(ClientState):
             return False
         if self.access.checking or self.withheld or self._exclusive is not None:
             return False
-        # Deep pipelines must not bring the node to the point at which it throttles everybody.
-        may_deepen = max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
-        may_deepen = may_deepen and limiter.in_flight < self._throttle_calls // 2
-        # Commands in flight have about the same deadline, which so many reads from the disk could miss.
-        may_deepen = may_deepen and not self.env.node.env.prefetcher.cold_seconds
-        return len(self._pending) - (self._light_count if may_deepen else 0) < IN_FLIGHT_MAX
+        return len(self._pending) < IN_FLIGHT_MAX or (
+            len(self._pending) - self._light_count < IN_FLIGHT_MAX
+            and max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
+            # Deep pipelines must not bring the node to the point at which it throttles everybody.
+            and limiter.in_flight < self._throttle_calls // 2
+            # Commands in flight have about the same deadline, which so many reads from the disk could miss.
+            and not self.env.node.env.prefetcher.cold_seconds
+        )
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> PendingReply:
         """Starts the client's next command. Its reply or error comes from `take_replies` later."""
