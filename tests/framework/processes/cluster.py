@@ -385,8 +385,9 @@ class Cluster:
         for channel in self._channels.values():
             channel.close()
         for node in self.nodes:
-            with contextlib.suppress(ProcessLookupError):
-                node.resume()
+            if node.running:
+                with contextlib.suppress(ProcessLookupError):
+                    node.resume()
             node.kill()
 
 
