@@ -300,6 +300,18 @@ def test_uncommitted_tail_stays_bounded_without_a_majority() -> None:
     cluster.assert_converged()
 
 
+def test_status_agrees_with_the_replica() -> None:
+    """The fields that metrics and operators read show the role, term, log positions and progress."""
+    shell = Shell(1).become_leader(acknowledged_by=(2,))
+    shell.propose(b"abc")
+    shell.run()
+    raft = shell.raft
+    assert (raft.role, raft.term, raft.leader, raft.vote) == (RaftRole.LEADER, 2, 1, 1)
+    assert (raft.commit, raft.applied, raft.last_index, raft.log.durable) == (2, 2, 3, 3)
+    assert raft.uncommitted_bytes == 3
+    assert {peer: progress.match for peer, progress in raft.progress.items()} == {1: 3, 2: 2, 3: 0}
+
+
 def test_cut_in_a_ready_starts_at_the_conflict() -> None:
     """After a conflict, the entries of a `Ready` start at the first conflicting index, and matching entries are not
     written again.
