@@ -160,7 +160,7 @@ class _Planner:
             shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.sender in shard.voters[:1]
         ]
         self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.load)}
-        """For each node, the busiest of the shards that it leads and whose requests it sends."""
+        """The shard that balancing leaves at each node: the busiest one whose leader and main sender the node is."""
         for shard in cluster.shards:
             for node in shard.voters:
                 self._replicas.add(shard.shard, node)

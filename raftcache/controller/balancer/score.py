@@ -60,9 +60,13 @@ class LoadScore:
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
         """Returns whether moving `shard` improves the balance by more than noise could undo."""
-        weight = 1 + self._measures[shard] / self._unit
-        return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit
+        noise = self._noise * self._sums[source] / self._unit
+        return self.score(source) - self.score(target) > MARGIN * self._weight(shard) + noise
 
     def move_lasts(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
         """Returns whether moving `shard` back afterwards would not improve the balance, even with noise."""
-        return self.score(source) - self.score(target) >= (2 - MARGIN) * (1 + self._measures[shard] / self._unit)
+        return self.score(source) - self.score(target) >= (2 - MARGIN) * self._weight(shard)
+
+    def _weight(self, shard: ShardId) -> float:
+        """Returns what `shard` adds to the score of its node."""
+        return 1 + self._measures[shard] / self._unit

@@ -462,7 +462,7 @@ class ConnectionScheduler:
         self.permits: InputPermits = InputPermits(env.limiter.limits.in_flight_bytes_max // 4)
         self.is_node_removed = False
         self.namespaces_epoch = 0
-        """This and `is_node_removed` are read from the cluster metadata once for all connections of an iteration."""
+        """The epoch of the list of namespaces when this event-loop iteration began."""
         self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:

@@ -83,7 +83,7 @@ class SubscriberNodes:
         self._grants: dict[NodeId, int] = {}
         """The time at which each lease that this node has granted ends."""
         self._publishers: dict[NodeId, int] = {}
-        """The time until which each publisher may use the list that it got from this node."""
+        """The time until which each publisher may use the list of lease holders that it got from this node."""
         self._grantors: list[NodeId] = []
         self._holders: set[NodeId] = set()
         """The nodes that may have subscribers before `_list_ends_ns`."""
