@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import RaftCacheError
+from raftcache.errors import KeysBusy, RaftCacheError
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.running_call import RunningCall
@@ -33,6 +33,7 @@ from raftcache.statemachine.operations import (
     OptimisticCommit,
     SessionStamp,
 )
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.time_budget import TimeBudget
 
 BATCH_CALLS_MAX: Final = 256
@@ -73,6 +74,8 @@ class CallBatch:
         """The keys that later batches must not read, or None while no later one may begin."""
         self.held: deque[RunningCall] = deque()
         """The calls that wait for this batch to end."""
+        self.held_scripts: set[bytes] = set()
+        """The sources of the scripts that have met one of `busy_keys` while they ran."""
         self.has_ended = False
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
@@ -118,15 +121,22 @@ class CallBatch:
         self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS
         return view
 
+    def check_scripts(self, view: BatchView, call: LeaderCall) -> None:
+        """Raises `KeysBusy` if a script of `call` has met a busy key in another call, as it probably would again."""
+        for batch in reversed(self.earlier):
+            scripts = batch.held_scripts
+            if scripts and any(len(each) > 2 and each[1] in scripts for each in call.commands[:LOOKUPS_AT_ONCE]):
+                view.awaited_keys = batch.busy_keys
+                raise KeysBusy("the script has read a key that an earlier commit is changing")
+
     def hold_call(self, view: BatchView) -> None:
         """Makes the running call begin again when the earlier batch whose keys it needs has ended."""
         run = self.unfinished.popleft()
-        if run.failure is not None and view.awaited_keys is not None:
-            # A script has met an undeclared key, as its next calls probably would. So its source counts as busy too.
-            view.awaited_keys.add(run.call.commands[len(run.replies)][1])
+        awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)
+        if run.failure is not None:  # Only a script reports a busy key in this way.
+            awaited.held_scripts.add(run.call.commands[len(run.replies)][1])
         run.reset()
         run.forbids_overlap, run.was_held = run.was_held, True
-        awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)
         (self.queue if awaited.has_ended else awaited.held).append(run)
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:

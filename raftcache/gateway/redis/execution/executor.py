@@ -284,6 +284,7 @@ class CallExecutor:
             raise DeadlineExpired(f"the deadline passed before the commands on slot {call.slot} had run")
         if run.view is None and shared.busy_keys:
             run.check_keys(self._table, shared)
+            batch.check_scripts(shared, call)
         view = run.view or run.begin(shared)
         shared.reader.wait_for_pages = partial(self._suspend, batch, shared, run, view) if view.may_suspend else None
         if run.has_next_command() and batch.is_full(shared, now_ns):

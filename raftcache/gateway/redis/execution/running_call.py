@@ -79,9 +79,8 @@ class RunningCall:
         return view
 
     def check_keys(self, table: CommandTable, batch: BatchView) -> None:
-        """Raises `KeysBusy` for the first keys and scripts of the commands, which saves a run that would end there."""
-        sources = [arguments[1] for arguments in self.call.commands[:LOOKUPS_AT_ONCE] if len(arguments) > 2]
-        for key in [*islice(_keys_of(table, self.call), LOOKUPS_AT_ONCE), *sources]:
+        """Raises `KeysBusy` for the first keys that the commands name, which saves a run that would end there."""
+        for key in islice(_keys_of(table, self.call), LOOKUPS_AT_ONCE):
             batch.check_not_busy(key)
 
     def request_keys(self, table: CommandTable, reader: ReplicaReader) -> None:
