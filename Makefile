@@ -4,7 +4,8 @@
 # PYTHON=/path/to/python3.12 make setup     chooses the interpreter (3.11 to 3.14)
 # UV= make setup                            installs with pip even if uv is installed
 # PYTEST_ARGS="-k vote -x" make test        passes arguments to pytest
-# make sim NATIVE=1                         runs the compiled build; so do demo, jepsen and languages. NATIVE=0 runs a benchmark interpreted
+# make sim NATIVE=1                         runs the compiled build; so do demo, jepsen and languages
+# make bench NATIVE=0                       runs the interpreted build; so do the other benchmarks and redis-suites
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -190,8 +191,9 @@ conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with sev
 		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_stub)
 
 # make redis-suites SUITES="django rails" KILL=1        runs two suites while leaders are killed (tests/redis_suites/README.md)
-redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
-	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
+redis-suites: NATIVE ?= 1
+redis-suites: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
+	$(RUN) -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,
 # and the FastAPI example, whose instrumentation pins another release of OpenTelemetry.

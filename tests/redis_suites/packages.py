@@ -4,10 +4,12 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-TOP = Path(__file__).parents[2]
+TOP = Path(sys.prefix).parent
+"""The tree that `make` was called in. This module may run in its compiled copy."""
 BUILD = TOP / "build" / "redis-suites"
 ARCHIVES = BUILD / "archives"
 PYTHON = TOP / ".venv-redis" / "bin" / "python"

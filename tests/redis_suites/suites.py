@@ -11,11 +11,11 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.redis_suites.packages import BUILD, PYTHON, DebianSource, Sdist, unpacked
+from tests.redis_suites.packages import BUILD, PYTHON, TOP, DebianSource, Sdist, unpacked
 from tests.redis_suites.verdicts import Result
 
 ADAPTERS = Path(__file__).with_name("adapters")
-PROGRAMS = Path(__file__).with_name("programs")
+PROGRAMS = TOP / "tests" / "redis_suites" / "programs"
 PATH = f"{PYTHON.parent}{os.pathsep}{os.environ['PATH']}"
 """Where a suite finds programs. RQ's tests start `rqworker`."""
 SUITE_SECONDS_MAX = 3600
