@@ -1,5 +1,5 @@
-"""Takes the commands of Redis clients to the leaders of their slots: in order within each slot, and each write at most
-once.
+"""Takes the commands of Redis clients to the replicas that serve them: in order within each slot, and each write at
+most once.
 
 This package runs on the node to which the client is connected.
 
