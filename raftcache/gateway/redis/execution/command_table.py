@@ -253,7 +253,7 @@ class RedisCommand(Generic[AnyClient]):
         self.pipelined = pipelined
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
         self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
-        """Whether the command is cheap enough for a deep pipeline. A write is so only by its fast path."""
+        """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
         self.paced = paced or multi_slot is not None
         """Whether the command processes its arguments a few at a time, and so may have more than `STEP_ARGUMENTS_MAX`.
         """
