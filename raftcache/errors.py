@@ -11,7 +11,7 @@ Rules of this file:
 A test checks the table in `docs/using/errors.md` against these classes.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Self
 
 
 class RaftCacheError(Exception):
@@ -73,19 +73,33 @@ class InvalidRequest(RaftCacheError):
     definite = True
 
 
-class KeyTooLong(InvalidRequest):
+class TooLarge(InvalidRequest):
+    """The base class of the errors for a request beyond a size limit. The client's node reports them to `doctor`."""
+
+    @classmethod
+    def beyond(cls, setting: str, what: str, *, limit: int, actual: int, advice: str = "") -> Self:
+        """Returns the error for a request that exceeds `setting`, such as `limits.value_bytes_max`. `what` is a clause
+        such as "the value has 5 bytes". The message names the setting too, because a Redis client gets no metadata.
+        """
+        return cls(
+            f"{what}; {setting} allows {limit}{advice and ': '}{advice}",
+            metadata={"setting": setting, "limit": str(limit), "actual": str(actual)},
+        )
+
+
+class KeyTooLong(TooLarge):
     """The key to write is longer than 64 KiB."""
 
     reason = "KEY_TOO_LONG"
 
 
-class ValueTooLarge(InvalidRequest):
+class ValueTooLarge(TooLarge):
     """The value is larger than `limits.value_bytes_max`."""
 
     reason = "VALUE_TOO_LARGE"
 
 
-class BatchTooLarge(InvalidRequest):
+class BatchTooLarge(TooLarge):
     """The batch or transaction has too many operations or bytes."""
 
     reason = "BATCH_TOO_LARGE"
@@ -461,7 +475,7 @@ class Contended(Overloaded):
 _CLASSES: dict[tuple[str, str], type[RaftCacheError]] = {
     (cls.reason, cls.case): cls
     for cls in list(globals().values())
-    if isinstance(cls, type) and issubclass(cls, RaftCacheError)
+    if isinstance(cls, type) and issubclass(cls, RaftCacheError) and cls is not TooLarge
 }
 """The classes of this module, by reason and case. Subclasses that are defined elsewhere never leave their process."""
 
