@@ -458,12 +458,6 @@ class NotCached(Overloaded):
     case = "NOT_CACHED"
 
 
-class ScriptNotCached(Overloaded):
-    """A leader call names a script that the leader has not cached. The client's node sends the source."""
-
-    case = "SCRIPT_NOT_CACHED"
-
-
 class Contended(Overloaded):
     """The leader has given up on Redis commands because other clients kept changing their keys."""
 

@@ -117,6 +117,7 @@ def settings_of(seed: int) -> dict[str, object]:
         "grpc.server": random.choice(GRPC_SERVERS),
         "redis.deadline_ms": random.choice(["1500ms", "4s"]),
         "limits.collection_page_bytes": random.choice(["64B", "200B", "900B"]),
+        "limits.step_records": random.choice(["2", "2048"]),
     }
 
 

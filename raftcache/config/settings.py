@@ -575,8 +575,26 @@ class LimitsSection:
             4 * KIB,
             TRANSACTION_BYTES_CEILING,
             description="The maximum bytes of keys and values in one transaction, counting both branches and the "
-            "conditions. It also limits the changes of one Redis command, MULTI or script. The "
-            "maximum size of a request rises with it.",
+            "conditions. The maximum size of a request rises with it.",
+        ),
+    )
+    redis_call_bytes_max: int = field(
+        default=128 * MIB,
+        metadata=_size(
+            64 * KIB,
+            4 * GIB,
+            description="The maximum memory for the arguments of one Redis command, MULTI or script, and as much for "
+            "what it reads and for what it changes. An argument counts 48 bytes more than its length, and a key 256.",
+        ),
+    )
+    redis_call_work_max: int = field(
+        default=2_000_000,
+        metadata=_count(
+            1_000,
+            1 << 40,
+            description="The maximum work of one Redis command, MULTI or script. Each command counts 1, and so does "
+            "each page of a collection that it reads, and each 8 KiB of values that it processes. The other "
+            "transactions of its slot wait meanwhile, by default for up to about a minute.",
         ),
     )
     memory_bytes_max: int = field(
@@ -622,6 +640,8 @@ class LimitsSection:
     """The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make reading a
     whole collection faster, and changing one element slower. Stored pages of any size stay valid.
     """
+    step_records: int = field(default=2_048, metadata=_count(1, 65_536))
+    """The most keys and pages in one log entry of a Redis commit. Decoding so many takes about 10 ms."""
     frame_bytes_max: int = field(default=8 * MIB, metadata=_size(128 * KIB, 128 * MIB))
     """The maximum size of one frame between nodes. It must hold a full append message, a request of batch_bytes_max,
     and headers. A connection uses the lower value of its two ends.
@@ -667,6 +687,11 @@ class LimitsSection:
             "half of it, by default enough for 20,000 puts a second. Beyond it, writes with a new key are refused.",
         ),
     )
+
+    @property
+    def step_bytes(self) -> int:
+        """The size of the parts in which a large Redis call travels to its leader, and into the log."""
+        return 512 * self.step_records
 
     @property
     def leader_timeout_ns(self) -> int:

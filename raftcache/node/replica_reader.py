@@ -188,8 +188,8 @@ class ReplicaReader:
         """Returns one page of a collection in `namespace`. `owner` is the entry of the collection's key as `get` has
         returned it, and `page_key` is the key of the page's record.
 
-        Returns None if the collection's key has been written or removed since, because its pages may then belong to
-        another version.
+        Returns None if the collection's key has been written or removed since, or a large commit is changing it,
+        because its pages may then belong to another version.
 
         Raises: `InvalidRequest` if the page is lost.
         """
@@ -199,6 +199,8 @@ class ReplicaReader:
         if not self.is_snapshot and self._unchanged is not owner:
             current = self.peek(owner.key, namespace)
             if current is None or current.mod_revision != owner.mod_revision:
+                return None
+            if self._machine.mid_command and id_of_root(owner.root) in self._machine.table.written_collections:
                 return None
             self._unchanged = owner
         if page is None:

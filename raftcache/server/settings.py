@@ -29,7 +29,10 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     reply = fit(
         limits.batch_reply_bytes_max, LimitsSection().batch_reply_bytes_max, part=32, least=limits.value_bytes_max
     )
-    needed = max(limits.batch_bytes_max, 2 * reply, 2 * limits.scan_bytes_max)
+    call = fit(
+        limits.redis_call_bytes_max, LimitsSection().redis_call_bytes_max, part=16, least=limits.transaction_bytes_max
+    )
+    needed = max(limits.batch_bytes_max, 2 * reply, 2 * call, 2 * limits.scan_bytes_max)
     memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)
     return replace(
         config,
@@ -42,6 +45,7 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
             limits,
             memory_bytes_max=memory_bytes,
             batch_reply_bytes_max=reply,
+            redis_call_bytes_max=call,
             in_flight_bytes_max=fit(
                 limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16, least=needed
             ),

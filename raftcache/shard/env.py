@@ -155,6 +155,8 @@ class Env:
     """Counts the ticks and runs the periodic work. The engine advances it."""
     activity: ActivityCounters = field(default_factory=ActivityCounters)
     """The hits, misses, evictions and expirations that this node has counted in each namespace."""
+    open_commits: set[bytes] = field(default_factory=set)
+    """The ids of the commits whose parts this node is logging. `PageGc` leaves those alone."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER

@@ -5,6 +5,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
 - `applier`: applies the commands of an entry in steps, each at most once.
+- `stepped_commit`: applies a large Redis commit atomically, in many steps.
 - `executor`: checks and executes one command or read.
 - `write_back`: writes the changes from memory to the store.
 - `codec`: the binary format of log entries and of forwarded operations.

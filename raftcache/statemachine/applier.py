@@ -1,15 +1,15 @@
 """Applies the commands of a log entry in order, each at most once, in steps of bounded work.
 
-A command cannot stop halfway. So while the store is cold, the records of the next commands are requested first, and the
+Most commands cannot stop halfway. So while the store is cold, the records of the next commands are requested first, and the
 step ends until their pages are loaded.
 """
 
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import Final
 
 from raftcache.errors import (
+    BatchTooLarge,
     InvalidRequest,
     NamespaceChanged,
     NotCached,
@@ -29,8 +29,6 @@ from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     Command,
     CommitResult,
-    DeleteKeys,
-    DeleteKeysResult,
     Failure,
     InternalResult,
     KeyOperation,
@@ -45,6 +43,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
+from raftcache.statemachine.stepped_commit import SteppedCommit
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable, record_keys_of
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
@@ -102,15 +101,15 @@ class EntryApplier:
                 position += len(command.keys)
                 continue
             operation, stamp = command.operation, command.stamp
-            if isinstance(operation, (DeleteKeys, PutMany)):
-                yield from self._apply_bulk(command, operation, index, position, results)
+            if isinstance(operation, PutMany):
+                yield from self._apply_puts_once(operation, stamp, index, position, results)
             elif stamp is not None:
                 results.append(self._execute_once(command, stamp, index, position))
             elif command.idempotency is not None:
                 results.append(self._execute_idempotent(command, command.idempotency, index, position))
-            elif isinstance(operation, OptimisticCommit) and operation.replies:
-                results.append(self._commit_once(command, operation, index, position))
-                position += len(operation.replies) - 1
+            elif isinstance(operation, OptimisticCommit):
+                yield from self._commit_once(command, operation, index, position, results)
+                position += max(0, len(operation.replies) - 1)
             else:
                 results.append(self._executor.execute(command, index, position, self.namespaces_epoch))
             if keys.pending_work is not None:
@@ -229,34 +228,50 @@ class EntryApplier:
         self._cache_reply(admitted, command.operation, stamp, result)
         return result
 
-    def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
-        """Executes `commit` unless one of its transactions was executed before, and caches each transaction's reply.
+    def _commit_once(
+        self, command: Command, commit: OptimisticCommit, index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Executes `commit` unless one of its transactions was executed before, and caches each transaction's reply."""
+        sessions: list[ShardSession] = []
+        result = self._admit_commit(commit, index, position, sessions)
+        if result is not None:
+            results.append(result)
+            return
+        self._keys.written_collections = commit.collection_ids()
+        result = self._executor.execute(command, index, position, self.namespaces_epoch)
+        if type(result) is Failure and result.reason == BatchTooLarge.reason:
+            stepped = SteppedCommit(self._keys, commit)
+            yield from self._apply_in_steps(stepped)
+            result = stepped.result
+        self._keys.written_collections.clear()
+        if type(result) is CommitResult and result.succeeded:
+            for at, session in enumerate(sessions):
+                stamp, reply = commit.replies[at]
+                self._sessions.cache_reply(session, stamp.sequence, CommitResult(result.revision, True, reply))
+        elif len(sessions) == 1 and type(result) is Failure and self._is_final(result):
+            self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
+        results.append(result)
+
+    def _admit_commit(
+        self, commit: OptimisticCommit, index: Index, position: int, sessions: list[ShardSession]
+    ) -> Result | None:
+        """Appends the session of each transaction to `sessions`, or returns the result to send instead of executing.
 
         The transactions get consecutive positions, starting at `position`. These must differ, because a restart
         restores the order of the sessions from the position of their last use.
         """
-        alone = len(commit.replies) == 1
-        sessions: list[ShardSession] = []
         for stamp, _ in commit.replies:
             admitted = self._admit(stamp, index, position + len(sessions))
             self._keys.work_bytes += RECORD_WORK_BYTES
             if not isinstance(admitted, ShardSession):
                 self._keys.work_bytes += value_bytes(admitted)
-                return admitted if alone else _STAMP_NOT_NEW
+                return admitted if len(commit.replies) == 1 else _STAMP_NOT_NEW
             sessions.append(admitted)
         for at, session in enumerate(sessions):
             # A later stamp of the commit may have acknowledged an earlier one.
             if commit.replies[at][0].sequence < session.first_unacked:
                 return _STAMP_NOT_NEW
-        result = self._executor.execute(command, index, position, self.namespaces_epoch)
-        if type(result) is CommitResult and result.succeeded:
-            for at, session in enumerate(sessions):
-                stamp, reply = commit.replies[at]
-                cached = CommitResult(result.revision, True, reply)
-                self._sessions.cache_reply(session, stamp.sequence, cached)
-        elif alone and type(result) is Failure and self._is_final(result):
-            self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
-        return result
+        return None
 
     def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
         """Decides whether to apply the write with this `stamp`. Returns its session if so, and otherwise the result to
@@ -291,50 +306,33 @@ class EntryApplier:
 
     # --- Commands that pause between their keys ---
 
-    def _apply_bulk(
-        self, command: Command, operation: DeleteKeys | PutMany, index: Index, position: int, results: list[Result]
-    ) -> Iterator[None]:
-        """Applies the `operation` of `command`, unless its session has seen it before."""
-        stamp, session = command.stamp, None
-        if stamp is not None:
-            admitted = self._admit(stamp, index, position)
-            if not isinstance(admitted, ShardSession):
-                results.append(self._reply_to_retry(operation, stamp, admitted))
-                return
-            session = admitted
-        if isinstance(operation, PutMany):
-            # Even a shard that is not open refuses each put by itself, because they may belong to several requests.
-            yield from self._apply_puts(operation, results)
-        elif failure := self._executor.refusal(command):
-            results.append(failure)
-        else:
-            yield from self._apply_deletes(operation, results)
-        if stamp is not None and session is not None:
-            self._cache_reply(session, operation, stamp, results[-1])
-
-    def _apply_deletes(self, deletes: DeleteKeys, results: list[Result]) -> Iterator[None]:
-        """Deletes the keys of `deletes`. Reads wait during its pauses, so that it appears atomic."""
-        table = self._keys
-        if failure := table.namespaces.refusal(deletes.namespace, self.namespaces_epoch):
-            results.append(failure)
-            return
-        existed: list[bool] = []
-        self.mid_command, has_paused = True, False
-        later_keys = islice(deletes.keys(), LOOKUPS_AT_ONCE, None)
-        for exists in deletes.delete_each(table):
-            existed.append(exists)
-            if len(existed) % LOOKUPS_AT_ONCE == 0:
-                next_keys = list(islice(later_keys, LOOKUPS_AT_ONCE))
-                if table.records.is_cold():
-                    has_paused = True
-                    yield from self._load(record_keys_of(next_keys, deletes.namespace), removes=True)
-            if table.work_bytes >= self.pause_at:
-                has_paused = True
+    def _apply_in_steps(self, commit: SteppedCommit) -> Iterator[None]:
+        keys = self._keys
+        for record_keys in commit.steps():
+            self.mid_command = commit.is_writing
+            if keys.pending_work is not None:
+                yield from self._finish_command(keys.pending_work)
+            if keys.work_bytes >= self.pause_at:
                 yield
+            if record_keys and keys.records.is_cold():
+                self._cached.clear()  # A large commit may need more pages than the cache holds.
+                yield from self._load(record_keys, removes=True)
         self.mid_command = False
-        if has_paused:
+        if self.pause_at < NO_PAUSE:
             self.pause_at = 0  # The reads that have waited get their turn before the next command.
-        results.append(DeleteKeysResult(table.revision, bytes(existed)))
+
+    def _apply_puts_once(
+        self, puts: PutMany, stamp: SessionStamp | None, index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Applies `puts` unless their session has seen `stamp` before."""
+        admitted = None if stamp is None else self._admit(stamp, index, position)
+        if stamp is not None and admitted is not None and not isinstance(admitted, ShardSession):
+            results.append(self._reply_to_retry(puts, stamp, admitted))
+            return
+        # Even a shard that is not open refuses each put by itself, because they may belong to several requests.
+        yield from self._apply_puts(puts, results)
+        if stamp is not None and isinstance(admitted, ShardSession):
+            self._cache_reply(admitted, puts, stamp, results[-1])
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
         """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`."""

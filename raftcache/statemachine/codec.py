@@ -56,7 +56,7 @@ __all__ = [
     "encode_result",
 ]
 
-BATCH_VERSION = 6
+BATCH_VERSION = 7
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
 """The most commands that one log entry may hold."""

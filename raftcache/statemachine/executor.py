@@ -27,6 +27,7 @@ from raftcache.statemachine.operations import (
     CloseSession,
     CloseSessionResult,
     Command,
+    CommitPart,
     DeleteMany,
     Failure,
     Get,
@@ -79,7 +80,7 @@ class OperationExecutor:
         """Checks and executes the command at `position` in the entry `index`. `namespaces_epoch` is the version of the
         namespace list with which the command was made.
 
-        `PutMany` and `DeleteKeys` may pause, so `EntryApplier` executes those.
+        `EntryApplier` executes what may pause: a `PutMany`, and a commit that fails here with `BatchTooLarge`.
         """
         operation, keys = command.operation, self._keys
         # Most writes of a cache are plain puts.
@@ -95,7 +96,7 @@ class OperationExecutor:
                     return self._wrong_shard(command.slot)
                 keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
                 return WriteResult(keys.revision)
-        if failure := self.refusal(command):
+        if failure := self._refusal(command):
             return failure
         try:
             if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
@@ -107,6 +108,8 @@ class OperationExecutor:
         match operation:
             case DeleteMany() | Restore():
                 return keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
+            case CommitPart():
+                return operation.execute(keys)
             case MaintenanceOperation():
                 if operation.term == self.term:
                     operation.execute(keys)
@@ -131,7 +134,7 @@ class OperationExecutor:
             case _:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
-    def refusal(self, command: Command) -> Failure | None:
+    def _refusal(self, command: Command) -> Failure | None:
         """Returns a `Failure` if the command is invalid, or the shard does not serve its slot."""
         operation = command.operation
         try:

@@ -20,7 +20,7 @@ def parsed(data: bytes, read_bytes: int) -> list[list[bytes] | bytes]:
     """Parses `data` in reads of `read_bytes`, and returns the commands, followed by the encoded error if there is
     one.
     """
-    parser, found = RespParser(), list[list[bytes] | bytes]()
+    parser, found = RespParser(64 << 20), list[list[bytes] | bytes]()
     try:
         for at in range(0, len(data), read_bytes):
             parser.feed(data[at : at + read_bytes])

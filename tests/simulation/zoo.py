@@ -37,20 +37,21 @@ from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.clock import NS_PER_MS
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
-from raftcache.errors import Overloaded, RaftCacheError, ScriptNotCached, Unavailable, WrongShard
+from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.commands import scripts
 from raftcache.gateway.redis.commands.transactions import _RunningExec
 from raftcache.gateway.redis.dispatch import local_reads
+from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
-from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
 from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.gateway.redis.execution.commit_builder import CommitBuilder
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
@@ -121,6 +122,7 @@ from raftcache.shard.watch.feed import ShardFeed
 from raftcache.shard.watch.history import HistoryPage
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
+from raftcache.statemachine import stepped_commit
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
@@ -149,14 +151,14 @@ from raftcache.statemachine.operations import (
     Transaction,
 )
 from raftcache.statemachine.split import SplitCopyBatch, open_commands
-from raftcache.statemachine.tables import leases, sessions, write_set
+from raftcache.statemachine.tables import leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
-from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.statemachine.tables.state_indexes import StateIndexes
+from raftcache.statemachine.tables.write_set import WriteSet
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
@@ -1246,14 +1248,20 @@ def posted_error_ignored(patch: Patches) -> None:
 
 @_bug("a leader runs the rest of a call whose script it has lost", "Redis: NOSCRIPT inside MULTI", "tests")
 def lost_script_fails_alone(patch: Patches) -> None:
-    def restore(self: ScriptTransfer, call: LeaderCall) -> None:
-        try:
-            original(self, call)
-        except ScriptNotCached:
-            for position in call.hashed or []:
-                call.commands[position][0] = b"EVALSHA"
+    def has_commands(self: CallTransfer, sender: NodeId, call: LeaderCall) -> bool:
+        if not original(self, sender, call):
+            for arguments in call.commands:
+                arguments[0] = b"EVALSHA" if arguments[0].startswith(b"#") else arguments[0]
+        return bool(call.commands)
 
-    original = patch.set(ScriptTransfer, "restore", restore)
+    original = patch.set(CallTransfer, "has_commands", has_commands)
+
+
+@_bug("a commit does not check the conditions in its parts", "a lost update", "hash")
+def commit_parts_unchecked(patch: Patches) -> None:
+    original = patch.set(
+        stepped_commit, "read_part", lambda table, commit, number: replace(original(table, commit, number), seen=[])
+    )
 
 
 # --- Redis collections ------------------------------------------------------------------------------------------------
@@ -1296,11 +1304,12 @@ def commit_ignores_versions(patch: Patches) -> None:
 
 @_bug("one write of a page in a hundred is lost, on all replicas alike", "state hashes cannot reveal it", "hash")
 def page_write_lost(patch: Patches) -> None:
-    def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:
-        kept = [replace(each, written=[page for page in each.written if crc32(page[1]) % 100]) for each in updates]
-        original(table, kept)
+    def splice_page(self: WriteSet, key: bytes, splices: bytes) -> None:
+        original(self, key, splices)
+        if not crc32(self._pages[-1][1]) % 100:
+            self._pages.pop()
 
-    original = patch.set(write_set, "apply_page_updates", apply_page_updates)
+    original = patch.set(WriteSet, "splice_page", splice_page)
 
 
 @_bug("a command that pauses reads the remaining pages of a newer version", "a read without a snapshot", "hash")
@@ -1377,10 +1386,14 @@ def database_kind_checked_once(patch: Patches) -> None:
 
 @_bug("a batch reads the keys of a commit in flight, and does not compare them", "a lost update", "hash")
 def overlapping_batches_unchecked(patch: Patches) -> None:
-    def seen(self: BatchView) -> list[tuple[bytes, bytes]]:
-        return [each for each in original(self) if not any(each[0] in keys for keys in self.busy_keys)]
+    def operations(self: CommitBuilder, replies: list[tuple[SessionStamp, bytes]]) -> Iterator[Operation | None]:
+        view = self._view
+        view.stored = {
+            key: each for key, each in view.stored.items() if not any(key in keys for keys in view.busy_keys)
+        }
+        return original(self, replies)
 
-    original = patch.set(BatchView, "seen", seen)
+    original = patch.set(CommitBuilder, "operations", operations)
     patch.set(BatchView, "check_not_busy", lambda self, key: None)
 
 

@@ -191,8 +191,8 @@ def test_every_cut_of_a_batch_is_refused() -> None:
 
 def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
-    with pytest.raises(UnsupportedVersion, match="version 7, and this release knows versions up to 6"):
-        decode_batch(bytes([7]) + encode_batch([], proposed_ms=0)[1:])
+    with pytest.raises(UnsupportedVersion, match="version 8, and this release knows versions up to 7"):
+        decode_batch(bytes([8]) + encode_batch([], proposed_ms=0)[1:])
 
 
 @pytest.mark.parametrize("operation", [Increment(b"k", 2**63), Put(b"k", b"", ttl_ms=-1)])
@@ -219,7 +219,7 @@ def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
         ),
     ]
     expected = (
-        "06" "0000000000000005" "00000002" "0000000000000006" "0000000000000007" "0000000000000008"
+        "07" "0000000000000005" "00000002" "0000000000000006" "0000000000000007" "0000000000000008"
         "01" "80" "1234" "00000001" "00000001"
         "0000000000000001" "0000000000000002" "0000000000000003" "00000004" "6b" "76"
         "01" "40" "ffff" "00000000" "00000010"
@@ -229,7 +229,8 @@ def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
 
 
 def error_classes() -> list[type[RaftCacheError]]:
-    return [found for found in vars(errors).values() if isinstance(found, type) and issubclass(found, RaftCacheError)]
+    found = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, RaftCacheError)]
+    return [each for each in found if each is not errors.TooLarge]
 
 
 @pytest.mark.parametrize("kind", error_classes())

@@ -1,13 +1,23 @@
 """An entry whose pages are not cached has the same effect as on a replica whose pages are."""
 
+from dataclasses import replace
+
 from raftcache.ids import Index
-from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import RecordAccess
-from raftcache.statemachine.model.slots import PINNED
-from raftcache.statemachine.operations import Append, Command, Delete, DeleteKeys, Operation, Put, PutMany
+from raftcache.statemachine.model.slots import PINNED, pinned_slot
+from raftcache.statemachine.operations import (
+    Append,
+    Command,
+    CommitPart,
+    Delete,
+    Operation,
+    OptimisticCommit,
+    Put,
+    PutMany,
+)
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
-from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
@@ -19,10 +29,11 @@ STEP_BYTES = 1 << 40
 
 
 class ColdRecords(MemoryRecords):
-    """Records that are cached from their second request on."""
+    """Records that are cached from their second request on. With `forgets`, they are cached only at every second one."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, forgets: bool = False) -> None:
         super().__init__()
+        self.forgets = forgets
         self.requested: set[bytes] = set()
 
     def is_cold(self) -> bool:
@@ -31,6 +42,8 @@ class ColdRecords(MemoryRecords):
     def request(self, key: bytes, access: RecordAccess) -> bool:
         is_cached = key in self.requested
         self.requested.add(key)
+        if is_cached and self.forgets:
+            self.requested.remove(key)
         return is_cached
 
 
@@ -64,16 +77,20 @@ def test_waits_change_neither_results_nor_state() -> None:
 
 
 def test_reads_are_held_back_while_half_of_a_delete_waits_for_pages() -> None:
-    """A DEL of many keys appears atomic."""
-    machine = filled(ColdRecords()).machine
-    entry, before = entry_of(DeleteKeys(b"".join(map(pack_key, KEYS)), DATABASE)), machine.record_count
+    """A DEL of many keys appears atomic, although their pages have left the cache since its first pass."""
+    machine = filled(ColdRecords(forgets=True)).machine
+    deletes = OptimisticCommit(
+        pinned_slot(DATABASE), [], [Delete(key, namespace=DATABASE) for key in KEYS], [], DATABASE
+    )
+    part = CommitPart(deletes.slot, deletes.commit_id, 0, encode_operation(deletes))
+    entry, before = entry_of(part, replace(deletes, changes=[], part_count=1)), machine.key_count
     machine.apply(Index(machine.applied_index + 1), TERM, entry, STEP_BYTES)
     held_back = set()
     while machine.mid_entry:
-        if 0 < before - machine.record_count < len(KEYS):
+        if 0 < before - machine.key_count < len(KEYS):
             held_back.add(machine.mid_command)
         machine.resume(STEP_BYTES)
-    assert ({True}, len(KEYS)) == (held_back, before - machine.record_count)
+    assert ({True}, len(KEYS)) == (held_back, before - machine.key_count)
 
 
 def test_malformed_entry_is_not_reported_ahead_of_its_turn() -> None:

@@ -34,25 +34,21 @@ from raftcache.statemachine.operations import (
     ObserveLock,
     OpenSession,
     Operation,
-    OptimisticCommit,
     PickKey,
     Put,
-    PutCollection,
     PutMany,
     RevokeLease,
     Scan,
     SetNamespaces,
-    TtlKind,
 )
 from raftcache.statemachine.operations.internal.split import split_copy_checksum
-from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.split import SplitCopyBatch, open_commands
 from raftcache.statemachine.tables.leases import locked_for_ms
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.properties import scaled
-from tests.framework.statemachine.collections import StoredCollection, check_pages
+from tests.framework.statemachine.collections import StoredCollection, check_pages, commit_of
 from tests.framework.statemachine.leases import LeasingShard, guard, reason_of
 from tests.framework.statemachine.shard import TERM
 from tests.framework.statemachine.split import copy_commands, split_machine
@@ -164,9 +160,7 @@ def test_pages_go_with_their_collection() -> None:
         fields = FieldMap(new_collection(ValueType.HASH, key.ljust(16), StoredCollection(ValueType.HASH, 64), 64))
         for number in range(count):
             fields.put(b"%d" % number, b"value")
-        encoded = fields.collection.encode()
-        change = PutCollection(key, encoded.root, encoded.spliced, encoded.freed, 0, TtlKind.KEEP)
-        assert parent.ask(OptimisticCommit(slot_of(key), [(key, version_tag_of(None))], [change], [], 0)).succeeded
+        assert parent.ask(commit_of(key, fields.collection)).succeeded
     parent.one(Delete(HIGH + b"deleted"))
     lower, upper = split(parent)
     assert parent.machine.keys_in(PAGES) == check_pages(lower.machine) + check_pages(upper.machine)

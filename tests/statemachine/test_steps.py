@@ -198,7 +198,7 @@ def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.Mon
     """A transaction that touches too many bytes of stored values is refused, even if it neither carries nor returns
     them.
     """
-    monkeypatch.setattr(write_set, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
+    monkeypatch.setattr(write_set.WriteSet.__init__, "__defaults__", (10 * len(VALUE),))
     shard = filled()
     assert BatchTooLarge.reason == shard.refused(Transaction(then=tuple(Delete(key) for key in KEYS[:11]))).reason
     shard.one(Transaction(then=tuple(Delete(key) for key in KEYS[:10])))
@@ -208,7 +208,7 @@ def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.Mon
 @pytest.mark.interpreted
 def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Expired values that are not removed yet count against a transaction's limit of value bytes."""
-    monkeypatch.setattr(write_set, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
+    monkeypatch.setattr(write_set.WriteSet.__init__, "__defaults__", (10 * len(VALUE),))
     shard = filled(lambda key: Put(key, VALUE, ttl_ms=5))
     (refusal,) = shard.run(Transaction(then=tuple(Put(key, b"") for key in KEYS[:11])), at_ms=10)
     assert BatchTooLarge.reason == getattr(refusal, "reason", None)

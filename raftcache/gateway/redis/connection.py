@@ -86,7 +86,7 @@ class RedisConnection(ClientSocket):
         self._env = scheduler.env
         self._listener = listener
         self._tls = False
-        self._parser = RespParser()
+        self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
         self._turn_requested = False
         self._wants_permit = False
         """Whether the connection has a permit or waits for one."""
@@ -202,7 +202,11 @@ class RedisConnection(ClientSocket):
     def _unregister(self) -> None:
         """Drops the unparsed input, and removes the connection from its listener. A second call does nothing."""
         if not self.lost:
-            self._parser, self._quitting, self.lost = RespParser(), True, True
+            self._parser, self._quitting, self.lost = (
+                RespParser(self._env.limiter.limits.redis_call_bytes_max),
+                True,
+                True,
+            )
             self._listener.unregister(self)
             self._release_permit()
             self.client.access.abandon_sign_in()

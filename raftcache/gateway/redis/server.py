@@ -5,9 +5,11 @@ one write. The connections, the dispatcher, the executor and the `Pacer` each ha
 what does not fit to the next turn.
 """
 
+from functools import partial
+
 from raftcache.auth.login import Login
 from raftcache.config.settings import RedisSection
-from raftcache.errors import Overloaded
+from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
@@ -35,6 +37,7 @@ from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import CallExecutor
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
@@ -80,7 +83,6 @@ class RedisServer:
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)
-        scripts = self.dispatcher.scripts
         self.commands: list[RedisCommand[RedisClient]] = [
             *strings.COMMANDS,
             *bitmaps.COMMANDS,
@@ -98,7 +100,9 @@ class RedisServer:
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *ScriptCommands(env, scripts.cache, self._interpreter, self._speculator, self.table).commands(),
+            *ScriptCommands(
+                env, self.dispatcher.calls.scripts, self._interpreter, self._speculator, self.table
+            ).commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
             *config.COMMANDS,
@@ -155,7 +159,25 @@ class RedisServer:
 
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
-        self.dispatcher.scripts.restore(call)
+        gateway = self.env.gateway
+        if self.dispatcher.calls.has_commands(from_node, call):
+            self._start_call(from_node, call, done)
+        elif gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
+            done(Overloaded("requests in flight have reached their memory limit at the leader"))
+        else:
+            gateway.in_flight.bytes += call.size
+            self.dispatcher.calls.fetch(from_node, call, partial(self._on_fetched, from_node, call, done))
+
+    def _on_fetched(
+        self, from_node: NodeId, call: LeaderCall, done: OnResponse[bytes], error: RaftCacheError | None
+    ) -> None:
+        self.env.gateway.in_flight.bytes -= call.size
+        if error is None:
+            self._start_call(from_node, call, done)
+        else:
+            done(error)
+
+    def _start_call(self, from_node: NodeId, call: LeaderCall, done: OnResponse[bytes]) -> None:
         if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
             replica.count_sent(from_node, len(call.commands))
         self._executor.start(call, done)

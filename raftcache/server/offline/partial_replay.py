@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import SessionExpired, SessionWindow
+from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.collection_check import check_collections
@@ -48,10 +48,10 @@ from raftcache.statemachine.operations import (
     CloseShard,
     CollectGarbage,
     Command,
+    CommitPart,
     CompareAndSwap,
     ConditionKind,
     Delete,
-    DeleteKeys,
     Evict,
     Expire,
     Failure,
@@ -72,6 +72,7 @@ from raftcache.statemachine.operations import (
     TtlKind,
 )
 from raftcache.statemachine.operations.internal.system import SystemOperation
+from raftcache.statemachine.stepped_commit import read_part
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import AppliedState, ShardPhase, SlotOwnership, hash_metadata
 from raftcache.storage.lmdb.records import LmdbRecords
@@ -232,7 +233,7 @@ class _PartialReplay:
 
     def _is_certain(self, operation: Operation, written: list[bytes]) -> bool:
         """Returns whether the outcome of `operation`, which may write the stored keys `written`, is certain."""
-        if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage, DeleteKeys)):
+        if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage, CommitPart)):
             return True
         if isinstance(operation, Delete) and not operation.conditions:
             return True
@@ -289,7 +290,7 @@ def _whole_key(record_key: bytes, record: bytes) -> bytes:
 
 def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
     """Returns the unshortened record keys that `operation` may change, except for leases, leased and expired keys."""
-    if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage)):
+    if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage, CommitPart)):
         return []
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
     if isinstance(operation, Evict):
@@ -299,9 +300,22 @@ def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
         return [prefix + key for key in plain + [entry.key for entry in found if entry is not None]]
     if isinstance(operation, Restore):
         return [prefix + saved.key for saved in operation.keys]
+    if isinstance(operation, OptimisticCommit) and operation.part_count:
+        return _written_by_parts(operation, table)
     writes = [access for access in operation.accesses() if access.writes and not access.is_lock]
     assert all(access.hi == access.lo + b"\0" for access in writes), f"{type(operation).__name__} writes a range"
     return [prefix + access.lo for access in writes]
+
+
+def _written_by_parts(commit: OptimisticCommit, table: KeyTable) -> list[bytes]:
+    """Returns `_written_keys` of a commit with parts. If one is lost, those are all keys of its namespace and slot."""
+    prefix = data_prefix(commit.namespace)
+    try:
+        parts = [read_part(table, commit, number) for number in range(commit.part_count)]
+    except RaftCacheError:
+        stored = table.records.scan(prefix, data_prefix(commit.namespace + 1))
+        return [_whole_key(key, record) for key, record in stored if slot_of_record(key) == commit.slot]
+    return [prefix + change.key for part in [*parts, commit] for change in part.changes]
 
 
 def _is_plain_put(operation: Operation) -> bool:

@@ -1,4 +1,5 @@
-"""Leaders delete the pages that no collection uses any more, such as those of a deleted or expired hash.
+"""Leaders delete the pages that no collection uses any more, such as those of a deleted or expired hash, and the
+parts of finished or abandoned commits.
 
 Removing a collection's key only notes its pages as garbage, which takes constant time and frees its quota at once. The
 pages are then deleted through the log, one entry at a time in each shard. A new leader continues with what is left.
@@ -11,7 +12,7 @@ from typing import Final
 from raftcache.shard.cache.record_gc import RecordGc
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.collection_records import GARBAGE
+from raftcache.statemachine.model.collection_records import GARBAGE, ID_BYTES, parse_page_key
 from raftcache.statemachine.operations import CollectGarbage
 
 PAGES_PER_ENTRY_MIN: Final = 256
@@ -20,9 +21,7 @@ replica about 2 ms.
 """
 
 PAGES_PER_ENTRY_MAX: Final = 4096
-"""The most pages that one log entry deletes. By default one commit of client writes can add just as many, so garbage
-cannot grow faster than it is deleted.
-"""
+"""The most pages that one log entry deletes. That is more than one adds, so garbage cannot grow faster."""
 
 RECORDS_PER_ENTRY_MAX: Final = 512
 """The most garbage records that one log entry cleans up. A garbage record lists unused pages of one collection."""
@@ -42,4 +41,5 @@ class PageGc(RecordGc):
             return None
         pages_max = min(PAGES_PER_ENTRY_MAX, PAGES_PER_ENTRY_MIN + 16 * waiting)
         keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
-        return CollectGarbage(replica.raft.term, keys, pages_max)
+        keys = [key for key in keys if parse_page_key(key)[0][-ID_BYTES:] not in self._env.open_commits]
+        return CollectGarbage(replica.raft.term, keys, pages_max) if keys else None

@@ -24,7 +24,7 @@ class RecordGc:
         space: SpaceGuard,
         proposals: InternalProposals,
     ) -> None:
-        self._prefetcher = env.prefetcher
+        self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
         self._space = space
@@ -43,7 +43,7 @@ class RecordGc:
             removal = self._next_removal(replica, machine)
         except NotCached:
             self._in_flight.add(replica)
-            self._prefetcher.wait_in_background(partial(self._continue, replica, None))
+            self._env.prefetcher.wait_in_background(partial(self._continue, replica, None))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
         else:

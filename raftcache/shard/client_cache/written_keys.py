@@ -7,12 +7,14 @@ listed, and another compares the answers with what the state machine really chan
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import (
     AbortSplit,
     CloseSession,
     CollectGarbage,
-    DeleteKeys,
+    CommitPart,
     DeleteMany,
+    DeleteOnlyPart,
     Evict,
     Expire,
     GrantLease,
@@ -55,10 +57,11 @@ _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
     [
         # These change no key of a client.
         *(OpenSession, CloseSession, SetCachedSlots, CollectGarbage, AbortSplit, GrantLease, KeepAlive, Lock),
+        *(CommitPart, DeleteOnlyPart),
         # A copy ends before its key expires, and a renewal only postpones the expiry.
         *(Expire, Renew),
-        # There are no copies of leased keys, in pinned or dropped namespaces, or in a shard that has not opened.
-        *(RevokeLease, DeleteKeys, Purge, ImportRecords, OpenShard),
+        # There are no copies of leased keys, in dropped namespaces, or in a shard that has not opened.
+        *(RevokeLease, Purge, ImportRecords, OpenShard),
     ]
 )
 
@@ -72,6 +75,9 @@ def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
     if isinstance(operation, Transaction):
         branches = operation.then + operation.otherwise
         return WrittenKeys(operation.namespace, [each.key for each in branches if each.writes()])
+    if isinstance(operation, OptimisticCommit) and operation.part_count:
+        # Its keys are not at hand. There are no copies in pinned namespaces, where nearly all large commits are.
+        return None if is_pinned(operation.namespace) else WrittenNamespaces({})
     if isinstance(operation, OptimisticCommit):
         return WrittenKeys(operation.namespace, [each.key for each in operation.changes if each.writes()])
     if isinstance(operation, Restore):

@@ -16,7 +16,7 @@ from raftcache.ids import Slot
 from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Latch, Request
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
-from raftcache.statemachine.operations import PutMany, Renew
+from raftcache.statemachine.operations import CommitPart, PutMany, Renew
 
 
 class Latches(WriteGate):
@@ -34,12 +34,12 @@ class Latches(WriteGate):
             self.by_slot[slot] = latch
 
     def may_overtake(self, request: Request) -> bool:
-        """Returns whether `request` may overtake the writes that a latch blocks. Two kinds may: the write of the
-        transaction that holds the latch, and a renewal of sliding TTLs, which that transaction's reads may need.
+        """Returns whether `request` may overtake the writes that a latch blocks: if its transaction holds the latch, or
+        it changes no value. The transaction may need the parts of its commit, and the renewal of sliding TTLs.
         """
         if request.latch is not None:
             return self.by_slot.get(request.slot) is request.latch
-        return type(request.operation) is Renew
+        return isinstance(request.operation, (Renew, CommitPart))
 
     def is_in_force(self) -> bool:
         """Drops the latches whose deadline has passed, and returns whether any are left."""

@@ -18,11 +18,9 @@ from raftcache.statemachine.model.results import VALUE_TYPES, ValueType
 
 @dataclass(slots=True)
 class EncodedCollection:
-    """The changes of a collection, encoded for a log entry."""
+    """What a log entry says of a changed collection, apart from its pages."""
 
     root: bytes
-    spliced: list[tuple[int, bytes]]
-    """`(page number, encoded splices)` for each new or changed page; see `model/splices.py`."""
     freed: list[int]
     """The ascending numbers of the stored pages that the collection no longer uses."""
     footprint: int
@@ -49,8 +47,6 @@ class Collection:
         """The distinct names of the keyspace events, such as `hset`, of all changes since the collection was read."""
         self.stored_footprint = 0
         """The bytes charged to the quota for the collection when it was read, or 0 if it is new."""
-        self._spliced: list[tuple[int, bytes]] = []
-        """The changed pages that have been encoded so far, as `(page number, byte edits)`."""
 
     def length(self) -> int:
         """Returns the number of elements."""
@@ -80,22 +76,24 @@ class Collection:
                 yield
             target.move_to_pages()
 
-    def encode_leaves(self) -> Iterator[None]:
-        """Does most of the work of `encode` in short steps. Only `encode` may be called afterwards."""
+    def encode_pages(self) -> Iterator[tuple[bytes, int, bytes]]:
+        """Yields the items of `OptimisticCommit.pages`. Of the collection and its forks, only `encode_root` may be used
+        afterwards.
+        """
         for tree in self.trees:
-            yield from tree.encode_leaves(self._spliced)
+            for number, splices in tree.encode_pages():
+                yield self.id, number, splices
 
-    def encode(self) -> EncodedCollection:
-        """Returns the root and the changed pages. The collection and its forks must not be used afterwards."""
-        spliced = self._spliced
+    def encode_root(self) -> EncodedCollection:
+        """Returns the root. `encode_pages` must have run to its end."""
         fields: list[Any] = [self.events, self.seed, self.state]
         footprint = len(self.state)
         for tree in self.trees:
-            top, tree_footprint = tree.encode(spliced)
+            top, tree_footprint = tree.encode_top()
             fields.append(top)
             footprint += tree_footprint
         head = ROOT_HEAD.pack(self.value_type, footprint, self.id, self.pager.last_number)
-        return EncodedCollection(head + encode_fields(fields), spliced, sorted(self.pager.freed), footprint)
+        return EncodedCollection(head + encode_fields(fields), sorted(self.pager.freed), footprint)
 
 
 def new_collection(value_type: ValueType, collection_id: bytes, source: PageSource, page_bytes: int) -> Collection:

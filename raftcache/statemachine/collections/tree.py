@@ -496,43 +496,32 @@ class CountedTree:
 
     # --- Encoding -----------------------------------------------------------------------------------------------------
 
-    def encode(self, spliced: list[tuple[int, bytes]]) -> tuple[list[Any], int]:
-        """Encodes the changed pages, and assigns page numbers to new ones. For each page it appends `(page number,
-        edits)` to `spliced`; the edits turn the page's old bytes into the new.
-
-        Returns the top node as an array for `decode_tree`, and the bytes that the tree counts toward a quota. Neither
-        this tree nor a fork of it may be used afterwards.
+    def encode_pages(self) -> Iterator[tuple[int, bytes]]:
+        """Yields the number and the splices of each changed page, and frees its node. New pages get their numbers here.
+        Of this tree and its forks, only `encode_top` may be used afterwards.
         """
+        return self._encode_children(self._top) if isinstance(self._top, Branch) else iter(())
+
+    def encode_top(self) -> tuple[list[Any], int]:
+        """Returns the top node as an array for `decode_tree`, and the bytes that the tree counts toward a quota."""
         top = self._top
-        if isinstance(top, Branch):
-            return [top.level, top.fields()], self._encode_children(top, spliced) + node_footprint(top.size)
-        return [0, top.fields()], node_footprint(top.size)
+        return [top.level if isinstance(top, Branch) else 0, top.fields()], _subtree_footprint(top)
 
-    def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Does the work of `encode` for the leaves in steps, and frees them. Only `encode` may be called afterwards."""
-        branches = [self._top]
-        while branches:
-            branch = branches.pop()
-            if not isinstance(branch, Branch) or branch.owner is None:
-                continue
-            if branch.level > 1:
-                branches += [child for child in branch.children if child is not None]
-                continue
-            self._encode_children(branch, spliced)
-            branch.children = [None] * len(branch.children)
-            yield
-
-    def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Does the work of `encode` for the nodes below `branch`, and returns their quota bytes."""
+    def _encode_children(self, branch: Branch) -> Iterator[tuple[int, bytes]]:
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
-                below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0
+                if isinstance(child, Branch):
+                    yield from self._encode_children(child)
                 page: bytes = encode_fields(child.fields())
                 branch.pages[at] = child.number or self._pager.new_number()
-                branch.footprints[at] = below + node_footprint(child.size)
+                branch.footprints[at], branch.children[at] = _subtree_footprint(child), None
                 if page != child.stored:
-                    spliced.append((branch.pages[at], splices_between(child.stored, page)))
-        return sum(branch.footprints)
+                    yield branch.pages[at], splices_between(child.stored, page)
+
+
+def _subtree_footprint(node: TreeNode) -> int:
+    """Returns the quota bytes of a node whose children are encoded, with all nodes below it."""
+    return node_footprint(node.size) + (sum(node.footprints) if isinstance(node, Branch) else 0)
 
 
 def empty_tree(pager: Pager) -> CountedTree:

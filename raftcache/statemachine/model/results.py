@@ -225,15 +225,6 @@ class DeleteManyResult:
 
 
 @dataclass(slots=True)
-class DeleteKeysResult:
-    """The result of deleting a list of keys atomically."""
-
-    revision: Revision
-    existed: bytes
-    """One byte for each key, which is 1 if the key was deleted and 0 if it was absent."""
-
-
-@dataclass(slots=True)
 class TransactionResult:
     """The result of a transaction. `succeeded` says whether its conditions held. `results` come from the branch that
     ran.
@@ -348,7 +339,6 @@ Result = (
     | PickKeyResult
     | KeyCountResult
     | DeleteManyResult
-    | DeleteKeysResult
     | LeaseResult
     | RevokeLeaseResult
     | LockResult
@@ -394,8 +384,6 @@ def value_bytes(result: Result) -> int:
             return len(result.cached_reply or b"")
         case OutOfBoundsResult():
             return 0 if result.current is None else entry_bytes(result.current)
-        case DeleteKeysResult():
-            return len(result.existed)
         case ListKeysResult():
             return sum(map(len, result.keys))
         case ScanResult():

@@ -23,7 +23,6 @@ from raftcache.statemachine.model.results import (
     CheckUnchangedResult,
     CloseSessionResult,
     CommitResult,
-    DeleteKeysResult,
     DeleteManyResult,
     Failure,
     GetResult,
@@ -78,8 +77,13 @@ from raftcache.statemachine.operations.lease import (
     RevokeLease,
 )
 from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation
-from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, DeleteOnlyCommit, OptimisticCommit
-from raftcache.statemachine.operations.ranges.delete_keys import DeleteKeys
+from raftcache.statemachine.operations.optimistic_commit import (
+    CheckUnchanged,
+    CommitPart,
+    DeleteOnlyCommit,
+    DeleteOnlyPart,
+    OptimisticCommit,
+)
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
 from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys, PickKey
 from raftcache.statemachine.operations.ranges.scan import Scan
@@ -101,6 +105,7 @@ __all__ = [
     "CloseShard",
     "CollectGarbage",
     "Command",
+    "CommitPart",
     "CommitResult",
     "CompareAndSwap",
     "Comparison",
@@ -108,11 +113,10 @@ __all__ = [
     "ConditionKind",
     "CountKeys",
     "Delete",
-    "DeleteKeys",
-    "DeleteKeysResult",
     "DeleteMany",
     "DeleteManyResult",
     "DeleteOnlyCommit",
+    "DeleteOnlyPart",
     "Evict",
     "Expire",
     "Failure",
@@ -206,12 +210,13 @@ OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {
     69: CheckUnchanged,
     80: PutCollection,
     81: CollectGarbage,
-    82: DeleteKeys,
     83: ImportRecords,
     84: CloseShard,
     85: AbortSplit,
     86: OpenShard,
     87: SetCachedSlots,
+    88: CommitPart,
+    89: DeleteOnlyPart,
 }
 """The operations by the number that stands for each in logs and between nodes. A number is never reused."""
 TAG_BY_OPERATION: Final = {kind: tag for tag, kind in OPERATION_BY_TAG.items()}

@@ -7,13 +7,13 @@ A commit differs from a `Transaction` in four ways:
   the attempt that succeeded.
 - A conflict leaves the sequence numbers free. So all attempts of a transaction share one number, and at most one
   succeeds.
-- Only its size in bytes is limited, not its number of operations.
+- It may have any size. What does not fit into its log entry is logged before it, in `CommitPart`s (`stepped_commit`).
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from struct import Struct
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -21,11 +21,13 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.formats import U32, Local
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import check_lookup_key, check_namespace, limit_metadata
-from raftcache.statemachine.model.results import CheckUnchangedResult, CommitResult, KeyEntry
+from raftcache.statemachine.model.limits import check_lookup_key, check_namespace
+from raftcache.statemachine.model.results import CheckUnchangedResult, CommitResult, InternalResult, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
+from raftcache.statemachine.operations.keys.put_collection import PutCollection
 from raftcache.statemachine.operations.operation import (
     KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
@@ -41,6 +43,10 @@ _VERSION_TAG = Struct(">QQ")
 
 VersionTag = Annotated[bytes, Meta(min_length=16, max_length=16)]
 KeySetTag = Annotated[bytes, Meta(max_length=16)]
+CollectionId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+PAGE_OVERHEAD_BYTES: Final = 40
+"""The most bytes that a changed page takes in an encoded commit, beyond its splices."""
 
 
 def version_tag_of(entry: KeyEntry | None) -> bytes:
@@ -58,8 +64,8 @@ def version_tag_of(entry: KeyEntry | None) -> bytes:
 
 @dataclass(slots=True)
 class OptimisticCommit(Operation):
-    """An operation that applies `changes` at one revision, provided that no key in `seen` has changed since it was
-    read.
+    """An operation that applies `pages` and `changes` atomically, provided that no key in `seen` has changed since it
+    was read.
 
     `seen` pairs each key with its `version_tag_of` at the time of the read.
 
@@ -80,6 +86,15 @@ class OptimisticCommit(Operation):
     """Makes the commit fail if keys were created or removed since its transactions listed or counted them. It is the
     namespace's tag at that time (`NamespaceTable.key_set_tag_of`), or a prefix of it. b"" skips the check.
     """
+    pages: list[tuple[CollectionId, int, bytes]] = field(default_factory=list)
+    """The collection, the number and the splices (`model/splices.py`) of each new or changed page. The splices fit only
+    the version of the collection that is in `seen`.
+    """
+    commit_id: CollectionId = bytes(16)
+    part_count: U32 = 0
+    """The number of `CommitPart`s with this `commit_id` that precede the commit. All of `seen` must precede all `pages`
+    and `changes`, so that a conflict is never taken for invalid splices.
+    """
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """All keys must lie in `slot`, and each may be changed only once and without conditions. No two replies may
@@ -89,10 +104,8 @@ class OptimisticCommit(Operation):
         size = self.request_bytes() - (REQUEST_OVERHEAD_BYTES - KEY_OVERHEAD_BYTES) * len(self.changes)
         bytes_max = limits.transaction_bytes_max
         if size > bytes_max:
-            raise BatchTooLarge(
-                f"the transaction and its replies have {size} bytes; limits.transaction_bytes_max allows {bytes_max}: split it",
-                metadata=limit_metadata("transaction_bytes_max", bytes_max, size),
-            )
+            what = f"the change of one key or element takes {size} bytes"
+            raise BatchTooLarge.beyond("limits.transaction_bytes_max", what, limit=bytes_max, actual=size)
         check_namespace(self.namespace, internal=False)
         slots = [change.check(limits) for change in self.changes]
         for key, _ in self.seen:
@@ -114,18 +127,38 @@ class OptimisticCommit(Operation):
         return accesses
 
     def step_records(self) -> int:
-        return max(len(self.seen), sum([change.step_records() for change in self.changes]))
+        return max(len(self.seen), len(self.pages) + sum([change.step_records() for change in self.changes]))
 
     def lookups(self, table: KeyTable) -> list[bytes]:
         found = record_keys_of([key for key, _ in self.seen], self.namespace)
+        found += record_keys_of([self._page_key(collection, number) for collection, number, _ in self.pages], PAGES)
         for change in self.changes:
             found += change.lookups(table)
         return found
+
+    def _page_key(self, collection_id: bytes, number: int) -> bytes:
+        return page_record_key(page_prefix(self.slot, collection_id), number)
+
+    def collection_ids(self) -> set[bytes]:
+        """Returns the ids of the collections that `changes` store."""
+        return {id_of_root(change.root) for change in self.changes if isinstance(change, PutCollection)}
+
+    def divide(self, records_max: int) -> Iterator["OptimisticCommit"]:
+        """Yields commits that together check and change what this one does, without its parts and replies."""
+        slot, namespace = self.slot, self.namespace
+        for at in range(0, max(len(self.seen), len(self.key_set[:1])), records_max):
+            yield OptimisticCommit(slot, self.seen[at : at + records_max], [], [], namespace, self.key_set)
+        for at in range(0, len(self.pages), records_max):
+            yield OptimisticCommit(slot, [], [], [], namespace, b"", self.pages[at : at + records_max])
+        for at in range(0, len(self.changes), records_max):
+            yield OptimisticCommit(slot, [], self.changes[at : at + records_max], [], namespace)
 
     def request_bytes(self) -> int:
         size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
         for change in self.changes:
             size += change.request_bytes()
+        for _, _, splices in self.pages:
+            size += PAGE_OVERHEAD_BYTES + len(splices)
         for _, reply in self.replies:
             size += KEY_OVERHEAD_BYTES + len(reply)
         return size
@@ -143,13 +176,17 @@ class OptimisticCommit(Operation):
     def evaluate(self, state: WriteSet) -> CommitResult:
         """Buffers the changes in `state` if all keys that were read are unchanged, and returns whether that was so.
 
-        Raises: `InvalidRequest`; then nothing takes effect.
+        Raises: `BatchTooLarge` if the commit needs several steps, or another `InvalidRequest`. Nothing takes effect.
         """
+        if self.part_count:
+            raise BatchTooLarge("a commit with parts needs several steps")
         if self.key_set and not state.key_set_tag().startswith(self.key_set):
             return CommitResult(state.revision, False)
         for key, tag in self.seen:
             if version_tag_of(state.get(key)) != tag:
                 return CommitResult(state.revision, False)
+        for collection, number, splices in self.pages:
+            state.splice_page(self._page_key(collection, number), splices)
         for change in self.changes:
             change.evaluate(state)
         return CommitResult(state.revision)
@@ -157,6 +194,45 @@ class OptimisticCommit(Operation):
 
 class DeleteOnlyCommit(OptimisticCommit):
     """An optimistic commit that writes no values, such as the release of a lock, and so does not grow the shard."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+
+@dataclass(slots=True)
+class CommitPart(Operation):
+    """An operation that stores a part of a later commit, as page `number` of a collection that is garbage from the
+    start. It changes no key. Result: an `InternalResult`.
+    """
+
+    slot: Slot
+    commit_id: CollectionId
+    """An id that no collection and no other commit has."""
+    number: U32
+    data: bytes
+    """An encoded `OptimisticCommit`, of which `seen`, `key_set`, `pages` and `changes` count."""
+
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
+        if not 0 <= self.slot < SLOT_COUNT:
+            raise InvalidRequest(f"there is no slot {self.slot}")
+        return self.slot
+
+    def request_bytes(self) -> int:
+        return REQUEST_OVERHEAD_BYTES + len(self.data)
+
+    def execute(self, table: KeyTable) -> InternalResult:
+        """Stores the part. Raises: `Corruption`, `UnsupportedVersion`."""
+        prefix = page_prefix(self.slot, self.commit_id)
+        table.put_record(page_record_key(prefix, self.number), PAGES, self.data)
+        table.add_garbage(prefix, [(0, 1 << 32)])
+        return InternalResult(table.revision)
+
+
+class DeleteOnlyPart(CommitPart):
+    """A part of a commit that writes no values. It is accepted on a full disk, because it soon frees more."""
 
     __slots__ = ()
 

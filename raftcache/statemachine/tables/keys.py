@@ -199,7 +199,7 @@ class KeyTable:
         """
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
-        self._written_collections: set[bytes] = set()
+        self.written_collections: set[bytes] = set()
         """The ids of the collections that the current command writes. Such a collection keeps its pages when its old
         key is removed, as in a RENAME.
         """
@@ -354,6 +354,15 @@ class KeyTable:
         """
         if namespace not in self.namespaces.limited:
             return None
+        added = self.added_to_quota(writes, namespace, collections)
+        if isinstance(added, Failure):
+            return added
+        return self.quota_refusal(namespace, added_bytes=added[0], added_keys=added[1])
+
+    def added_to_quota(
+        self, writes: dict[bytes, bytes | None], namespace: int, collections: set[bytes] | None
+    ) -> tuple[int, int] | Failure:
+        """Returns the bytes and the keys that `writes` add, or a `Failure` if one key alone exceeds the quota."""
         prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
         for key, value in writes.items():
             record_key = prefix + stored_key(key)
@@ -371,9 +380,14 @@ class KeyTable:
                 return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
             added_bytes += after - before
             added_keys += int(old is None) - int(value is None)
-        if self.namespaces.admit(namespace, added_bytes=added_bytes, added_keys=added_keys):
+        return added_bytes, added_keys
+
+    def quota_refusal(self, namespace: int, *, added_bytes: int, added_keys: int) -> Failure | None:
+        """Returns a `Failure` if the namespace has a quota, and that does not allow so many more bytes and keys."""
+        table = self.namespaces
+        if namespace not in table.limited or table.admit(namespace, added_bytes=added_bytes, added_keys=added_keys):
             return None
-        return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
+        return table.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
         """Returns whether the namespace exists and has quota for these puts even if all are new. It reads no record."""
@@ -486,9 +500,6 @@ class KeyTable:
         record_keys = [prefix + (key if len(key) <= PLAIN_KEY_BYTES_MAX else stored_key(key)) for key in keys]
         if slots is None:
             slots = slots_in(namespace, keys)
-        if collections:
-            roots = [values[at] for at, key in enumerate(keys) if key in collections]
-            self._written_collections = {id_of_root(root) for root in roots if root}
         if len(keys) > 1:
             self.records.warm_cpu_cache(record_keys)
             self.hashes.warm_cpu_cache(slots)
@@ -526,8 +537,6 @@ class KeyTable:
                 if self.work_bytes >= pause_at or self.pending_work is not None:
                     return position + 1
                 revision += 1
-        if collections:
-            self._written_collections = set()
         return len(keys)
 
     def _remove_if_expired(self, key: bytes, namespace: int, record: bytes) -> bool:
@@ -761,7 +770,7 @@ class KeyTable:
         """
         head = root_head_of(old)
         collection_id = id_of_root(head)
-        if collection_id in self._written_collections or collection_id == id_of_root(root_head_of(new)):
+        if collection_id in self.written_collections or collection_id == id_of_root(root_head_of(new)):
             return
         self.release_pages(slot, head)
 

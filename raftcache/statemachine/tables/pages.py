@@ -1,13 +1,11 @@
-"""Writes and deletes the pages of collections. `model/collection_records.py` describes their records.
+"""Deletes the pages of collections. `model/collection_records.py` describes their records.
 
 Rules of this file:
 
-- The content of a page is opaque here. The leader computes it, and the log carries the bytes that differ.
 - Deleting is bounded. What one command cannot delete becomes a garbage record, and later commands continue.
 - Pages take no revision of their own.
 """
 
-from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import NotCached
@@ -33,18 +31,6 @@ GARBAGE_RANGES_MAX: Final = 256
 """The most ranges of page numbers in one garbage record. A record must be small, because it is rewritten whenever some
 of its pages are deleted.
 """
-
-
-@dataclass(slots=True)
-class PageUpdate:
-    """What one command does to the pages of one collection."""
-
-    prefix: bytes
-    """The bytes with which the keys of the collection's pages begin."""
-    written: list[tuple[int, bytes]]
-    """The number and the whole new content of each page that is written."""
-    freed: list[int]
-    """The ascending numbers of the pages that the collection no longer uses."""
 
 
 class PageDeleter:
@@ -143,16 +129,3 @@ def garbage_pages(table: KeyTable, garbage_keys: list[bytes], most: int) -> list
                     is_cached, most = False, most - (hi - lo)
     require_cached(is_cached)
     return found
-
-
-def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:
-    """Stores the pages that one command writes, and deletes the pages that it frees. Freed pages beyond the limit for
-    one command are marked as garbage instead.
-
-    Raises: `Corruption`, `UnsupportedVersion`.
-    """
-    deleter = PageDeleter(table, DELETED_AT_ONCE_MAX)
-    for update in updates:
-        for number, page in update.written:
-            table.put_record(page_record_key(update.prefix, number), PAGES, page)
-        deleter.free(update.prefix, update.freed)

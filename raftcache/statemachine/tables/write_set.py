@@ -4,15 +4,14 @@ Rules of this file:
 - Nothing is written before `commit`, and there only once the command can no longer be refused. So a refused command
   changes nothing.
 - A command sees its own writes, sees no expired key, and reads no record twice.
-- A command is refused as soon as the values that it reads and writes exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas
-  refuse it alike.
+- A command is refused as soon as the values that it reads and writes exceed a constant. All replicas refuse it alike.
 """
 
 from dataclasses import replace
 
 from raftcache.errors import BatchTooLarge
 from raftcache.ids import Revision
-from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
+from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix
 from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.requester import Requester
@@ -23,13 +22,13 @@ from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetim
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.pages import PageUpdate, apply_page_updates
+from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX, PageDeleter
 
 
 class WriteSet:
     """One command's view of one namespace. It buffers the writes, and `commit` applies them at one revision."""
 
-    def __init__(self, keys: KeyTable, namespace: int) -> None:
+    def __init__(self, keys: KeyTable, namespace: int, value_bytes_max: int = COMMAND_VALUE_BYTES_CEILING) -> None:
         self._keys = keys
         self._namespace = namespace
         self.revision = Revision(keys.revision + 1)
@@ -40,13 +39,17 @@ class WriteSet:
         """The keys in `writes` whose new values are the roots of collections, or None if there are none."""
         self.touches = False
         """Whether the command sets or removes the TTL of a key. It then takes a revision, so that watches can report it."""
-        self._page_updates: list[PageUpdate] = []
+        self._pages: list[tuple[bytes, bytes]] = []
+        """The key and the new content of each page of a collection that is written."""
+        self._freed: list[tuple[bytes, list[int]]] = []
+        """The `page_prefix` of each collection that frees pages, with their ascending numbers."""
         self._lifetimes: dict[bytes, Lifetime] = {}
         """The new lifetime of each key that is written, or that only gets another TTL."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The stored entry of each key that the command has read; None if the key is absent or expired."""
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
+        self._value_bytes_max = value_bytes_max
         self._fence: tuple[bytes, bytes] | None = None
         """The `(key, value)` of the record in which `commit` saves the command's fencing token, or None without a
         token.
@@ -146,30 +149,23 @@ class WriteSet:
         self.writes[key] = value
         self._lifetimes[key] = lifetime
 
-    def put_collection(
-        self, key: bytes, root: bytes, lifetime: Lifetime, spliced: list[tuple[int, bytes]], freed: list[int]
-    ) -> None:
-        """Buffers a write that makes `key` hold the collection with the encoded `root`. The command must not read the
-        key afterwards.
-
-        `spliced` pairs the number of each changed page with its encoded splices, which replace byte ranges of the page.
-        `freed` has the ascending numbers of the pages that are no longer used.
-
-        Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit
-        their page.
+    def put_collection(self, key: bytes, root: bytes, lifetime: Lifetime, freed: list[int]) -> None:
+        """Buffers a write that makes `key` hold the collection with the encoded `root`, which no longer uses the pages
+        with the ascending numbers `freed`. The command must not read the key afterwards. It raises as `put` does.
         """
         self.put(key, root, lifetime)
         self.collections = self.collections or set()
         self.collections.add(key)
-        if spliced or freed:
-            update = PageUpdate(page_prefix(slot_in(self._namespace, key), id_of_root(root)), [], freed)
-            for number, splices in spliced:
-                stored = self._keys.stored(page_record_key(update.prefix, number), PAGES)
-                old = b"" if stored is None else stored.value
-                new = apply_splices(old, splices)
-                self._count_value_bytes(old if len(old) > len(new) else new)
-                update.written.append((number, new))
-            self._page_updates.append(update)
+        if freed:
+            self._freed.append((page_prefix(slot_in(self._namespace, key), id_of_root(root)), freed))
+
+    def splice_page(self, key: bytes, splices: bytes) -> None:
+        """Buffers a change of the page under `key`. Raises: as `put` does; `InvalidRequest` if `splices` do not fit."""
+        stored = self._keys.stored(key, PAGES)
+        old = b"" if stored is None else stored.value
+        new = apply_splices(old, splices)
+        self._count_value_bytes(old if len(old) > len(new) else new)
+        self._pages.append((key, new))
 
     def set_lifetime(self, key: bytes, lifetime: Lifetime) -> None:
         """Records a new TTL or lease for an existing key, without changing its version or revisions.
@@ -182,15 +178,11 @@ class WriteSet:
         self._lifetimes[key] = lifetime
 
     def _count_value_bytes(self, value: bytes) -> None:
-        """Adds the size of `value` to the bytes that the command has read and written.
-
-        Raises: `BatchTooLarge` if the total exceeds `COMMAND_VALUE_BYTES_CEILING`.
-        """
         self._value_bytes += len(value)
-        if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
+        if self._value_bytes > self._value_bytes_max:
             raise BatchTooLarge(
                 f"the values that the transaction finds at its keys and those that it leaves there have more than "
-                f"{COMMAND_VALUE_BYTES_CEILING} bytes: split the transaction. Nothing was changed"
+                f"{self._value_bytes_max} bytes: split the transaction. Nothing was changed"
             )
 
     def commit(self) -> None:
@@ -214,10 +206,14 @@ class WriteSet:
                 lifetimes=each,
                 collections=self.collections,
             )
-            if self._page_updates:
-                apply_page_updates(self._keys, self._page_updates)
         elif self.touches:
             self._keys.next_revision()
+        for key, page in self._pages:
+            self._keys.put_record(key, PAGES, page)
+        if self._freed:
+            deleter = PageDeleter(self._keys, DELETED_AT_ONCE_MAX)
+            for prefix, numbers in self._freed:
+                deleter.free(prefix, numbers)
         for key, lifetime in lifetimes.items():
             if key not in writes:
                 kind = ChangeKind.TOUCHED if self.touches else ChangeKind.TTL_CHANGED

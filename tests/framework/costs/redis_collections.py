@@ -206,7 +206,7 @@ def encoded_collection(stored: Stored) -> EncodedCollection:
             EntryStream(collection).append(number.to_bytes(8, "big") + bytes(8), [b"f", element])
         else:
             FieldMap(collection).put(element, b"1" if value_type is ValueType.HASH else b"")
-    return collection.encode()
+    return collection
 
 
 def filling_of(stored: Stored) -> Iterator[Command]:

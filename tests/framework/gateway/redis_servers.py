@@ -6,7 +6,8 @@ wire.call("SET k v")                      the reply; ticks pass only while it is
 wire.send("INCR n", "GET n")              one read of the socket; `wire.replies(2)` awaits the replies
 
 A test that depends on the kind of its databases names it, as in `kind="sharded"`, or runs on `BOTH_KINDS`. The others get
-the kind in the environment variable `REDIS_TEST_KIND`, which is `pinned` by default.
+the kind in the environment variable `REDIS_TEST_KIND`, which is `pinned` by default. `REDIS_TEST_STEP_RECORDS=1` makes
+their calls travel and commit in parts.
 """
 
 import json
@@ -37,7 +38,7 @@ from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, Recor
 REDIS_RPCS = {name: rpc for name, rpc in (vars(rpcs) | vars(messages)).items() if isinstance(rpc, Rpc)}
 Words = str | Sequence[bytes]
 LONG_DEADLINE = RedisSection(deadline_ms=20_000)
-LIMITS = LimitsSection()
+LIMITS = LimitsSection(step_records=int(os.environ.get("REDIS_TEST_STEP_RECORDS", LimitsSection().step_records)))
 DEFAULT_KIND = os.environ.get("REDIS_TEST_KIND", "pinned")
 BOTH_KINDS = pytest.mark.parametrize("kind", ["pinned", "sharded"])
 
@@ -147,7 +148,11 @@ class RedisServers:
 
         gateway = Gateway(server, build_routes(server, ""), node.clock, self.limits, GatewaySettings(), self.authorizer)
         clients = ClientLimiter(
-            Config(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
+            Config(limits=LimitsSection(redis_call_bytes_max=self.limits.redis_call_bytes_max)),
+            node.clock,
+            on_ended=lambda *_: None,
+            on_refused=lambda *_: None,
+            on_bug=on_bug,
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
         for rpc in REDIS_RPCS.values():

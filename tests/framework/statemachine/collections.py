@@ -18,6 +18,7 @@ from raftcache.statemachine.model.layout import TABLE_DATA, decode_record, names
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.splices import apply_splices
+from raftcache.statemachine.operations import OptimisticCommit, PutCollection, TtlKind
 
 
 class StoredCollection(PageSource):
@@ -28,7 +29,7 @@ class StoredCollection(PageSource):
         self.page_bytes = page_bytes
         self.reads = 0
         self.spliced_bytes = 0
-        self.root = new_collection(value_type, b"id".ljust(16, b"."), self, page_bytes).encode().root
+        self.root = new_collection(value_type, b"id".ljust(16, b"."), self, page_bytes).encode_root().root
 
     def open(self) -> Collection:
         """Returns the stored version of the collection."""
@@ -36,11 +37,11 @@ class StoredCollection(PageSource):
 
     def commit(self, collection: Collection) -> None:
         """Stores the changes of `collection`."""
-        encoded = collection.encode()
-        self.root = encoded.root
-        for number, splices in encoded.spliced:
+        for _, number, splices in collection.encode_pages():
             self.pages[number] = apply_splices(self.pages.get(number, b""), splices)
             self.spliced_bytes += len(splices)
+        encoded = collection.encode_root()
+        self.root = encoded.root
         for number in encoded.freed:
             del self.pages[number]
 
@@ -60,6 +61,13 @@ class StoredCollection(PageSource):
 
     def count_added_bytes(self, size: int) -> None:
         pass
+
+
+def commit_of(key: bytes, collection: Collection, namespace: int = 0) -> OptimisticCommit:
+    """Returns the commit without conditions that stores the changes of `collection` under `key`."""
+    pages, encoded = list(collection.encode_pages()), collection.encode_root()
+    change = PutCollection(key, encoded.root, encoded.freed, 0, TtlKind.KEEP, namespace)
+    return OptimisticCommit(slot_in(namespace, key), [], [change], [], namespace, pages=pages)
 
 
 def reachable_pages(root: bytes, pages: dict[int, bytes]) -> list[int]:

@@ -15,15 +15,16 @@ from raftcache.statemachine.operations import (
     CloseShard,
     CollectGarbage,
     Command,
+    CommitPart,
     CompareAndSwap,
     Comparison,
     Condition,
     ConditionKind,
     CountKeys,
     Delete,
-    DeleteKeys,
     DeleteMany,
     DeleteOnlyCommit,
+    DeleteOnlyPart,
     Expire,
     Failure,
     Get,
@@ -66,7 +67,6 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.operations.internal.split import split_copy_checksum
-from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, NamespaceStats, NamespaceTotals
 from tests.framework.properties import CHARACTERS
 
@@ -109,7 +109,6 @@ TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 MAINTENANCE = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 MAINTENANCE |= st.builds(CollectGarbage, RESERVED, st.lists(KEYS, max_size=3), st.integers(0, 65535))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
-MANY_DELETES |= st.builds(DeleteKeys, VALUES | st.lists(KEYS.map(pack_key), max_size=3).map(b"".join), NAMESPACES)
 PICKS = (
     st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
     | st.builds(CountKeys, NAMESPACES)
@@ -147,16 +146,18 @@ SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
 PAGE_NUMBERS = st.integers(0, 3) | U64
 ROOTS = VALUES | st.builds(ROOT_HEAD.pack, st.integers(0, 6), RESERVED, st.just(bytes(16)), PAGE_NUMBERS)
-SPLICED = st.lists(st.tuples(PAGE_NUMBERS, VALUES | st.builds(splices_between, st.just(b""), VALUES)), max_size=3)
+IDS, COMMIT_SLOTS = st.just(bytes(16)), st.integers(0, 65535)
+SPLICED = st.lists(st.tuples(IDS, PAGE_NUMBERS, VALUES | st.builds(splices_between, st.just(b""), VALUES)), max_size=3)
 FREED = st.lists(PAGE_NUMBERS, max_size=3)
-COLLECTION_PUTS = st.builds(PutCollection, KEYS, ROOTS, SPLICED, FREED, RESERVED, TTL_KINDS, NAMESPACES)
+COLLECTION_PUTS = st.builds(PutCollection, KEYS, ROOTS, FREED, RESERVED, TTL_KINDS, NAMESPACES)
 CHANGES = st.lists(PUTS | DELETES | TOUCHES | COLLECTION_PUTS, max_size=3)
 STAMPS = st.builds(SessionStamp, U64, U64, U64, USERS)
 REPLIES = st.lists(st.tuples(STAMPS, VALUES), max_size=3)
 TRANSACTIONS |= st.one_of(
-    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, REPLIES, NAMESPACES)
+    st.builds(kind, COMMIT_SLOTS, SEEN, CHANGES, REPLIES, NAMESPACES, st.just(b""), SPLICED, IDS, st.integers(0, 1))
     for kind in (OptimisticCommit, DeleteOnlyCommit)
 )
+TRANSACTIONS |= st.one_of(st.builds(kind, COMMIT_SLOTS, IDS, U32, VALUES) for kind in (CommitPart, DeleteOnlyPart))
 
 WRITES = (
     PUTS

@@ -368,8 +368,8 @@ def test_large_replies_are_made_a_few_in_a_turn() -> None:
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"*1000000\r\n", b"invalid multibulk length (at most 200001)"),
-        (b"*1\r\n$8000000000\r\n", b"invalid bulk length (at most 20971520)"),
+        (b"*9000000\r\n", b"invalid multibulk length (beyond limits.redis_call_bytes_max)"),
+        (b"*1\r\n$8000000000\r\n", b"invalid bulk length (beyond limits.value_bytes_max)"),
         (b"*1\r\n$-1\r\n", b"invalid bulk length"),
         (b"*1\r\n$1\r\nab\r\n", b"does not have its announced length"),
         (b"*1\r\n" * 2000, b"expected '$', got '*'"),

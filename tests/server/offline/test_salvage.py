@@ -45,9 +45,7 @@ from raftcache.statemachine.operations import (
     OpenSession,
     OpenShard,
     Operation,
-    OptimisticCommit,
     Put,
-    PutCollection,
     PutMany,
     RevokeLease,
     SessionStamp,
@@ -69,7 +67,7 @@ from raftcache.storage.lmdb.damaged_file import TreeRoot
 from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
-from tests.framework.statemachine.collections import StoredCollection, check_pages
+from tests.framework.statemachine.collections import StoredCollection, check_pages, commit_of
 from tests.framework.statemachine.shard import ALL_SLOTS, TERM, slot_for, token
 
 CONFIG = LmdbConfig(map_bytes_min=1 << 26)
@@ -488,8 +486,7 @@ def put_hash(replica: Replica, key: bytes) -> None:
     collection = new_collection(ValueType.HASH, key.ljust(16, b"."), StoredCollection(ValueType.HASH, 256), 256)
     for number in range(40):
         FieldMap(collection).put(b"%d" % number, b"%s holds <%d>" % (key, number))
-    encoded = collection.encode()
-    replica.run(OptimisticCommit(slot_of(key), [], [PutCollection(key, encoded.root, encoded.spliced)], []))
+    replica.run(commit_of(key, collection))
 
 
 @pytest.mark.slow

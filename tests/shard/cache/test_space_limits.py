@@ -18,7 +18,7 @@ from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Put, PutCollection, WriteResult
+from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
@@ -28,7 +28,7 @@ from tests.framework.processes.ports import free_port
 from tests.framework.processes.redis_ports import port_of
 from tests.framework.resources import memory_limit, small_disk
 from tests.framework.settings import with_settings
-from tests.framework.statemachine.collections import StoredCollection
+from tests.framework.statemachine.collections import StoredCollection, commit_of
 
 VALUE = bytes(4000)
 DISK_BYTES = 1200 << 10
@@ -85,9 +85,7 @@ class SmallNodes:
             collection = new_collection(ValueType.HASH, key, StoredCollection(ValueType.HASH, 1024), 1024)
             for field in range(fields):
                 FieldMap(collection).put(b"%d" % field, bytes(100))
-            encoded = collection.encode()
-            put = PutCollection(key, encoded.root, encoded.spliced, namespace=number)
-            assert self.nodes.ask(self.nodes[1], put).result.succeeded
+            assert self.nodes.ask(self.nodes[1], commit_of(key, collection, number)).result.succeeded
             self.tick(3)
         return self.keys(name)
 

@@ -8,7 +8,6 @@ from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import OPERATION_BY_TAG
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import (
     FIRST_ALLOCATION,
     Eviction,
@@ -31,10 +30,10 @@ EXAMPLES = [
     op.Increment(A, 1),
     op.Append(A, b"2"),
     op.Touch(A, 5000),
-    op.PutCollection(A, ROOT_HEAD.pack(1, 1, bytes(16), 0), [], []),
+    op.PutCollection(A, ROOT_HEAD.pack(1, 1, bytes(16), 0)),
     op.PutMany([A, B], [b"2", b"2"], 0, FULL.number),
     op.DeleteMany([A, B], 99),
-    op.DeleteKeys(pack_key(A), PINNED + 17),
+    *(kind(slot_of(A), bytes(16), 0, b"") for kind in (op.CommitPart, op.DeleteOnlyPart)),
     op.Transaction((), (op.Put(A, b"2"), op.Get(B))),
     op.Transaction(NEVER, (), (op.Delete(B),)),
     op.OptimisticCommit(slot_of(A), [(ABSENT, bytes(16))], [op.Put(A, b"2")], []),
@@ -62,6 +61,12 @@ EXAMPLES = [
 def test_every_write_has_an_example() -> None:
     """A new operation needs one here, and unless it is a `KeyOperation`, a line in `written_by`."""
     assert {kind for kind in OPERATION_BY_TAG.values() if kind.writes()} == set(map(type, EXAMPLES))
+
+
+def test_a_commit_with_parts_ends_all_copies_unless_it_is_pinned() -> None:
+    """The keys in its parts are not at hand."""
+    commits = [op.OptimisticCommit(0, [], [], [], namespace, part_count=1) for namespace in (0, PINNED + 17)]
+    assert [WrittenNamespaces({}), None] == list(map(written_by, commits))
 
 
 def test_an_unknown_operation_ends_all_copies() -> None:

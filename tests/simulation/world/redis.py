@@ -62,7 +62,7 @@ class SimulatedRedis:
         self.node, self._call_soon, self._pauses = node, call_soon, not settings.turn_ns
         self.sockets: dict[SimulatedSocket, None] = {}
         """The open sockets of its clients, oldest first."""
-        limits = LimitsSection(collection_page_bytes=node.world.page_bytes)
+        limits = LimitsSection(collection_page_bytes=node.world.page_bytes, step_records=node.world.step_records)
         clock = node.clock
         authorizer = Authorizer(clock, PasswordVerifier(clock, ManualHashScheduler()), AuditLog(_ignore, clock))
         if node.world.auth.enabled:

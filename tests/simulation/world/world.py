@@ -105,6 +105,7 @@ class World:
         self.redis_settings: RedisSection | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
+        self.step_records = random.Random(f"steps {seed}").choice([1, 1, 3, 2048])
         """The size of the pages of Redis collections. Small ones make deep trees."""
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
         """Directed links that are cut, and how many faults cut each."""

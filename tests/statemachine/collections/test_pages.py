@@ -24,7 +24,6 @@ from raftcache.statemachine.operations import (
     OptimisticCommit,
     Purge,
     Put,
-    PutCollection,
     PutMany,
     Restore,
     RevokeLease,
@@ -39,7 +38,7 @@ from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX, GARBAGE_RANGES_MAX, PageDeleter
 from raftcache.statemachine.verification import verify
-from tests.framework.statemachine.collections import StoredCollection, check_pages
+from tests.framework.statemachine.collections import StoredCollection, check_pages, commit_of
 from tests.framework.statemachine.leases import LeasingShard, reason_of
 from tests.framework.statemachine.shard import TERM
 
@@ -79,10 +78,10 @@ class HashShard(LeasingShard):
             fields.put(b"%d" % number, b"value")
         for number in removed:
             fields.remove(b"%d" % number)
-        encoded = fields.collection.encode()
-        changes = [PutCollection(target or key, encoded.root, encoded.spliced, encoded.freed, 0, TtlKind.KEEP, OURS)]
-        changes += [Delete(key, namespace=OURS)] if target else []
-        return OptimisticCommit(SLOT, [(key, version_tag_of(entry))], changes, [], OURS)
+        commit = commit_of(target or key, fields.collection, OURS)
+        commit.changes += [Delete(key, namespace=OURS)] if target else []
+        commit.seen = [(key, version_tag_of(entry))]
+        return commit
 
     def collect(self, pages_max: int = 4096) -> None:
         self.one(CollectGarbage(TERM, self.machine.first_keys(GARBAGE, 99), pages_max))

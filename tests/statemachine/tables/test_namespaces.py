@@ -17,13 +17,12 @@ from raftcache.statemachine.codec import (
     encode_result,
 )
 from raftcache.statemachine.model.footprint import footprint
-from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import (
     Append,
     Command,
     CountKeys,
     Delete,
-    DeleteKeys,
     DeleteMany,
     Failure,
     Get,
@@ -31,6 +30,7 @@ from raftcache.statemachine.operations import (
     Lock,
     ObserveLock,
     Operation,
+    OptimisticCommit,
     PickKey,
     Purge,
     Put,
@@ -44,7 +44,6 @@ from raftcache.statemachine.operations import (
     TtlKind,
     WriteResult,
 )
-from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
@@ -186,7 +185,7 @@ def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
         Put(b"k", b"v", namespace=RENAMED),
         PutMany([b"k"], [b"v"], namespace=RENAMED),
         Increment(b"k", namespace=RENAMED),
-        DeleteKeys(pack_key(b"k"), RENAMED),
+        OptimisticCommit(slot_in(RENAMED, b"k"), [], [], [], RENAMED),
         DeleteMany([b"k"], 99, RENAMED),
     ],
     ids=lambda operation: type(operation).__name__,
@@ -290,7 +289,7 @@ def test_bytes_counted_are_within_a_tenth_of_the_pages_used(value_bytes: int, tm
 
 def test_a_bulk_delete_from_before_a_rename_stays_refused() -> None:
     """The client repeats it under a new sequence number, so a late attempt must fail even with the new epoch."""
-    shard, deletes = Shard(), DeleteKeys(pack_key(b"k"), RENAMED)
+    shard, deletes = Shard(), DeleteMany([b"k"], 99, RENAMED)
     shard.allocate(QuotaShare(Namespace(RENAMED, "renamed", renamed_epoch=5)))
     command = Command(deletes, slot_for(deletes), SessionStamp(shard.open(), 1, 1))
     for epoch in (4, 5):

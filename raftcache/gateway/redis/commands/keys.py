@@ -33,7 +33,7 @@ def _delete(view: SlotView, keys: list[bytes]) -> object:
 
 def _exists(view: SlotView, keys: list[bytes]) -> object:
     """Runs EXISTS or TOUCH, and returns how many of the keys exist."""
-    return len([key for key in keys if view.look_up(key) is not None])
+    return len([key for key in keys if view.find(key, counted=True) is not None])
 
 
 def _sum_replies(replies: list[bytes]) -> bytes:
@@ -43,7 +43,7 @@ def _sum_replies(replies: list[bytes]) -> bytes:
 
 def _type(view: SlotView, key: bytes) -> object:
     """Runs TYPE. Returns the name of the key's type, such as `string` or `hash`, or `none` if the key is absent."""
-    item = view.look_up(key)
+    item = view.find(key, counted=True)
     return "none" if item is None else item.value_type.name.lower()
 
 
@@ -51,7 +51,7 @@ def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, un
     """Runs EXPIRE or one of its variants. Returns 1, or 0 if the key is absent or an option prevents the change."""
     flags = _expire_flags(options)
     expiry = unit.expiry(parse_integer(time), view.now_ms, options.name, positive=False)
-    item = view.get(key)
+    item = view.find(key)
     if item is None:
         return 0
     left_ms = item.expiry.left_ms
@@ -88,7 +88,7 @@ def _expire_flags(options: ArgumentReader) -> set[bytes]:
 
 def _ttl(view: SlotView, key: bytes, unit: TimeUnit) -> object:
     """Runs TTL, PTTL, EXPIRETIME or PEXPIRETIME. Returns -2 for an absent key, and -1 for a key without TTL."""
-    item = view.look_up(key)
+    item = view.find(key, counted=True)
     if item is None:
         return -2
     if not item.expiry.left_ms:
@@ -99,7 +99,7 @@ def _ttl(view: SlotView, key: bytes, unit: TimeUnit) -> object:
 
 def _persist(view: SlotView, key: bytes) -> object:
     """Runs PERSIST, which removes a key's TTL. Returns 1, or 0 if the key is absent or has no TTL."""
-    item = view.get(key)
+    item = view.find(key)
     if item is None or not item.expiry.left_ms:
         return 0
     view.set_expiry(key, NO_EXPIRY)
@@ -122,7 +122,7 @@ def _rename(view: SlotView, key: bytes, destination: bytes) -> object:
 
 def _renamenx(view: SlotView, key: bytes, destination: bytes) -> object:
     """Runs RENAMENX. Returns 1, or 0 if `destination` exists. Raises: `CommandError` if `key` is absent."""
-    if view.get(key) is not None and view.get(destination) is not None:
+    if view.get(key) is not None and view.find(destination) is not None:
         return 0
     _rename(view, key, destination)
     return 1
@@ -146,7 +146,7 @@ def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReade
     if key == destination:
         raise CommandError("ERR source and destination objects are the same")
     item = view.look_up(key)
-    if item is None or (not replaces and view.get(destination) is not None):
+    if item is None or (not replaces and view.find(destination) is not None):
         return 0
     if item.collection is None:
         view.put(destination, item.value, _remaining_expiry(item))
@@ -178,7 +178,7 @@ def _memory_usage(view: SlotView, key: bytes, options: ArgumentReader) -> object
 
 def _object_encoding(view: SlotView, key: bytes) -> object:
     """Runs OBJECT ENCODING. Returns Redis' general encoding for the key's type, or nil if the key is absent."""
-    item = view.look_up(key)
+    item = view.find(key, counted=True)
     return None if item is None else _ENCODINGS[item.value_type]
 
 

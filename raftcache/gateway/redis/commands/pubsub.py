@@ -218,7 +218,7 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
             serve=serve,
             in_multi="now",
             while_subscribed=True,
-            paced=True,
+            serves_in_steps=True,
             needs=needs,
         )
         for verb, least, serve, needs in [

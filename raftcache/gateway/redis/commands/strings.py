@@ -20,6 +20,7 @@ from raftcache.gateway.redis.commands.arguments import (
     parse_decimal,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.execution.syntax import (
@@ -53,7 +54,7 @@ def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> o
     wanted = SetOptions(options, SET_FLAGS)
     expiry = wanted.expiry(view.now_ms)
     previous = view.value(key, counted=True) if wanted.get else None
-    if wanted.condition and wanted.condition == (b"XX" if view.get(key) is None else b"NX"):
+    if wanted.condition and wanted.condition == (b"XX" if view.find(key) is None else b"NX"):
         return previous
     view.put(key, value, expiry)
     return previous if wanted.get else "OK"
@@ -121,7 +122,7 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
-    if any(view.get(key) is not None for key in pairs[::2]):
+    if any(view.find(key) is not None for key in pairs[::2]):
         return 0
     _mset(view, pairs)
     return 1
@@ -194,7 +195,7 @@ def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
     def check(limits: LimitsSection, pairs: list[bytes]) -> None:
         if len(pairs) % 2:
             raise wrong_arity(name)
-        for value in pairs[1::2]:
+        for value in paced(pairs[1::2]):
             check_value(value, limits)
 
     return check

@@ -28,13 +28,14 @@ from raftcache.errors import InvalidRequest, PermissionDenied, Unavailable
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.execution.command_table import (
+    STEP_ARGUMENTS_MAX,
     WHOLE_DATABASE,
     CommandCall,
     DeferredReply,
     RedisCommand,
     RequiredRight,
 )
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps, run_at_once
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEYS, NO_ARGUMENTS
@@ -238,11 +239,6 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
     if transaction.watched or client.strict:
         if reason := transaction.why_not_atomic(with_watched=True):
             raise CommandError(reason)
-    elif transaction.why_not_atomic(with_watched=False):
-        try:
-            transaction.sizes.check(client.env.gateway.limits)
-        except InvalidRequest as error:
-            raise execabort_error(error) from None
     return DeferredReply(
         lambda done: _RunningExec(client, transaction, done).proceed(at_once=transaction.can_pipeline())
     )
@@ -273,10 +269,8 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
     slot = calls[0].slot_of(keys[0])
     if transaction.watched and transaction.watched_slot != slot:
         return on_rejected(client, b"WATCH", refusal(CROSSSLOT))
-    try:
-        check_call_size(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
-    except InvalidRequest as error:
-        return on_rejected(client, b"WATCH", error)
+    if len(transaction.watched) + len(set(keys).difference(transaction.watched)) > STEP_ARGUMENTS_MAX:
+        return on_rejected(client, b"WATCH", refusal(f"ERR a client may watch at most {STEP_ARGUMENTS_MAX} keys"))
     transaction.namespace, transaction.watched_slot = client.namespace, slot
 
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:

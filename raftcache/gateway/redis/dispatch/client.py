@@ -23,6 +23,7 @@ from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.execution.cold_calls import UNPACED_ARGUMENTS_MAX, suspendable
 from raftcache.gateway.redis.execution.command_table import (
     CommandCall,
     CommandTable,
@@ -33,8 +34,7 @@ from raftcache.gateway.redis.execution.command_table import (
     slots_of,
 )
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, arguments_at_once, array_in_steps, run_at_once
-from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
@@ -62,6 +62,8 @@ LIGHT_BYTES_MAX: Final = 512 << 10
 """Below this many buffered bytes, *light* commands do not count against `IN_FLIGHT_MAX`. They are fast, and either have
 small replies or are in a pinned database, where `SlotQueues` bounds the replies. It allows 1,500 SETs of 100 bytes.
 """
+VALIDATED_AT_ONCE_BYTES_MAX: Final = 1 << 20
+"""A larger command is started in steps, because finding the slots of so many bytes of keys takes 4 ms."""
 FAIL_FAST_NS: Final[int] = 100 * NS_PER_MS
 """After a command has timed out waiting for its database to be fetched or created, later commands fail without waiting
 for this long. Otherwise each command of a pipeline would wait out its own deadline.
@@ -200,7 +202,7 @@ class RedisClient(ClientState):
         return True
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:
-        if self.env.gateway.authorizer.enabled:
+        if self.env.gateway.authorizer.enabled and not self.access.is_unchanged_since(self._pending[0].begun_ns):
             for arguments in commands:
                 command = self.table.find(arguments)
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
@@ -264,7 +266,7 @@ class RedisClient(ClientState):
                 self.after_earlier(pending, partial(self._start_again, arguments, pending))
                 return
             if len(arguments) > AT_ONCE_MAX or (
-                command.paced and len(arguments) > arguments_at_once(arguments, command.key_positions[2])
+                len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and pending.request_bytes > VALIDATED_AT_ONCE_BYTES_MAX
             ):
                 self._exclusive = pending
                 paced = self._begin_in_steps(command, arguments, pending)
@@ -302,7 +304,7 @@ class RedisClient(ClientState):
         if pinned != self.pinned:
             if self._running_count > 1:
                 return False
-            if not transaction.selected and transaction.sizes.slots():
+            if not transaction.selected and transaction.slots:
                 transaction.refused = True
             self.pinned = pinned
         self._checked_database = name
@@ -327,19 +329,8 @@ class RedisClient(ClientState):
 
     def _begin_in_steps(self, command: RedisCommand[Any], arguments: list[bytes], pending: PendingReply) -> Steps:
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
-        if command.paced:
-            call = CommandCall(command, arguments, [], self.pinned)
-            at_once = arguments_at_once(arguments, command.key_positions[2])
-            for at in range(1, len(arguments), at_once):
-                part = self._validate(command, [arguments[0], *arguments[at : at + at_once]])
-                call.keys += part.keys
-                for command_filter in self.filters:
-                    # The filter has seen this part alone. It must also see it together with the first part.
-                    command_filter(self, CommandCall(command, arguments, call.keys[:1] + part.keys[:1], call.pinned))
-                yield
-        else:
-            call = self._validate(command, arguments)
-            yield
+        call = yield from suspendable(partial(self._validate, command, arguments))
+        assert isinstance(call, CommandCall)
         steps = self._begin(call, pending)
         if steps is not None:
             yield from steps
@@ -376,20 +367,13 @@ class RedisClient(ClientState):
             self.before_send(command, call.arguments, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
-            return self._start_multi_slot(call, pending)
+            return self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
         """Adds a command to the open transaction, and replies QUEUED."""
-        yield from self.transaction.queue(call)
+        yield from self.transaction.queue(call, self.env.gateway.limits.redis_call_bytes_max)
         self.complete(pending, b"+QUEUED\r\n")
-        return None
-
-    def _start_multi_slot(self, call: CommandCall, pending: PendingReply) -> Steps:
-        """Starts a command whose keys may be in several slots, such as MGET, or a script without keys."""
-        if call.command.writes:
-            yield from check_multi_slot_write(call, self.env.gateway.limits)
-        yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
 
     def multi_slot(self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> MultiSlotRequest:

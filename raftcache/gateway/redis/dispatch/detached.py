@@ -51,7 +51,7 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) 
     command = client.table.find(arguments)
     if command.run is None or command.needs is not RequiredRight.KEYS:
         raise InvalidRequest(f"'{command.name}' works only at a Redis port")
-    if command.paced and len(arguments) > 2:
+    if command.multi_slot is not None and len(arguments) > 2:
         raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")
     call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.limits), pinned)
     client.access.require(call, client.namespace)

@@ -36,8 +36,8 @@ from raftcache.errors import (
     WrongShard,
 )
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
+from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
-from raftcache.gateway.redis.dispatch.script_transfer import ScriptTransfer
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
@@ -73,7 +73,7 @@ class Dispatcher(SenderContext):
         super().__init__(services, Tracker(services, table))
         self.local_reads: LocalReads = LocalReads(self, table, executor)
         env = services.env
-        self.scripts: ScriptTransfer = ScriptTransfer(env)
+        self.calls: CallTransfer = CallTransfer(env)
         self._gateway = env.gateway
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
         self._now_ns = 0
@@ -153,9 +153,7 @@ class Dispatcher(SenderContext):
                 self._send_attempt(slot_request, slot_request.sender)
                 continue
             if slot_request.timed_out:
-                self._fail(
-                    slot_request, DeadlineExpired("the deadline passed while the command waited for other slots")
-                )
+                self.fail(slot_request, DeadlineExpired("the deadline passed while the command waited for other slots"))
                 continue
             slot_request.operation = None
             try:
@@ -198,7 +196,7 @@ class Dispatcher(SenderContext):
         while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
             slot_request = queue.waiting.popleft()
             slot_request.owner.time_out_overflow()
-            self._fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
+            self.fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
         """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
@@ -225,7 +223,7 @@ class Dispatcher(SenderContext):
     def _send_attempt(self, slot_request: SlotRequest, sender: Sender) -> None:
         """Has `sender` send a routed request, for the first time or as a retry."""
         if slot_request.is_withdrawn():
-            self._fail(slot_request, Unavailable("the client no longer waits"))
+            self.fail(slot_request, Unavailable("the client no longer waits"))
             return
         stamp = _session_stamp(slot_request)
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
@@ -252,7 +250,7 @@ class Dispatcher(SenderContext):
         try:
             if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
-            self.scripts.send(call, self._now_ns, partial(self._on_call_response, attempt))
+            self.calls.send(call, self._now_ns, partial(self._on_call_response, attempt))
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 
@@ -315,13 +313,13 @@ class Dispatcher(SenderContext):
         if not slot_request.in_doubt and slot_request.sender.on_refused(slot_request, error):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
-            self._fail(slot_request, error)
+            self.fail(slot_request, error)
         elif slot_request.is_blocking():
             slot_request.begun_ns = self._gateway.clock.monotonic_ns()
             self._back_off(slot_request)
         elif self._gateway.clock.monotonic_ns() >= self.deadline_of(slot_request):
             slot_request.owner.time_out_overflow()
-            self._fail(slot_request, DeadlineExpired(error.message))
+            self.fail(slot_request, DeadlineExpired(error.message))
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
@@ -374,8 +372,7 @@ class Dispatcher(SenderContext):
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
 
-    def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
-        """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
+    def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         _release_sequence(slot_request)
         if self.tracking and slot_request.writes:
             self.tracker.on_written(slot_request.client, slot_request.commands, [])

@@ -16,14 +16,13 @@ from collections import deque
 from functools import partial
 from typing import Final
 
-from raftcache.errors import BatchTooLarge, NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
 from raftcache.gateway.listener import SMALL_CALL_BYTES
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
-from raftcache.gateway.redis.execution.leader_codec import check_leader_call
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
@@ -233,11 +232,7 @@ class LocalReads:
             self._on_response(read, error)
         else:
             call = LEADER_CALL_SENDER.build_call(self._context, read, deadline_ns, None)
-            try:
-                check_leader_call(call, self._env.gateway.limits.transaction_bytes_max)
-                self._executor.start(call, partial(self._on_response, read), read_index)
-            except BatchTooLarge as refusal:
-                self._on_response(read, refusal)
+            self._executor.start(call, partial(self._on_response, read), read_index)
 
     def _make_ready(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
         self._ready.append((read, read_index, restarts))

@@ -8,16 +8,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, BulkDelete, LeaderCallSender, use_fast_path
+from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, LeaderCallSender, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, clear_in_steps, run_at_once
+from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import Slot
-from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
@@ -29,11 +28,6 @@ AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Replies that total at most this many bytes are merged in one step. Larger ones are merged step by step, within the
 time budget of the `Pacer`.
 """
-DELETED_IN_ONE_STEP_MAX: Final = 16
-"""The number of deletes that always fit into one transaction. If a request to a pinned database consists only of
-deletes and has more than this, it is sent as one `DeleteKeys` instead. That operation limits neither the number of keys
-nor the size of their values.
-"""
 
 
 class _SlotPart(SlotRequest):
@@ -44,19 +38,6 @@ class _SlotPart(SlotRequest):
         self.parent = parent
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
-
-    def pack_deleted_keys(self) -> Steps:
-        """Joins the commands into one `DeleteKeys` if each is a single-key DEL. Each still gets its own reply."""
-        packed, joined = bytearray(), [b"DEL"]
-        for arguments in self.commands:
-            if arguments[0] != b"DEL":
-                return None
-            packed.extend(pack_key(arguments[1]))
-            joined.append(arguments[1])
-            yield
-        yield from clear_in_steps(self.commands)
-        self.commands, self.sender, self.merged_max = [joined], BulkDelete(bytes(packed)), 1
-        return None
 
     def succeed(self, replies: list[bytes]) -> None:
         self.parent.on_part_done(self, replies)
@@ -104,28 +85,27 @@ class MultiSlotRequest:
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
         for call in self._calls:
-            rule, step = call.command.multi_slot, call.command.key_positions[2]
+            rule, step = _rule_of(call), call.command.key_positions[2]
             if rule is None:
                 self._client.before_send(call.command, call.arguments, len(call.keys))
-                self._add(parts, call.slot_of(call.keys[0] if call.keys else anywhere), call.command, call.arguments)
+                slot = call.slot_of(call.keys[0] if call.keys else anywhere)
+                self._add(parts, slot, call.command, call.arguments, call.size)
                 yield
                 continue
             each = self._table.commands[rule.per_key_command]
             for at in range(1, len(call.arguments), step):
                 piece = [rule.per_key_command, *call.arguments[at : at + step]]
                 self._client.before_send(each, piece, len(call.keys))
-                self._add(parts, call.slot_of(piece[1]), each, piece)
+                self._add(parts, call.slot_of(piece[1]), each, piece, 0)
                 yield
         self._awaited = len(parts)
         for part in parts.values():
             if is_alone and self._calls[0].command.multi_slot is None:
                 part.keys = self._calls[0].keys
             elif is_alone:
-                self._is_divisible = not part.writes
+                self._is_divisible = not part.writes and _rule_of(self._calls[0]) is not None
             if watch_versions:
                 part.sender, part.merged_max, part.needs_leader = LeaderCallSender(watch_versions), 1, True
-            elif part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
-                yield from part.pack_deleted_keys()
             self._queues.add(part)
             yield
         return None
@@ -136,15 +116,17 @@ class MultiSlotRequest:
         self._client.charge(size)
 
     def _add(
-        self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand[Any], arguments: list[bytes]
+        self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand[Any], arguments: list[bytes], size: int
     ) -> None:
-        """Appends a command to the part for `slot`, and reserves the position of its reply."""
+        """Appends a command to the part for `slot`, and reserves the position of its reply. `size` is its memory, or 0."""
         part = parts.get(slot)
         if part is None:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)
             self._charge(SLOT_OVERHEAD_BYTES)
         self._charge(PIECE_OVERHEAD_BYTES)
-        use_fast_path(part, None if part.commands else command.fast_path)
+        is_one_key = not part.commands and (command.multi_slot is None or len(arguments) == 2)
+        use_fast_path(part, command.fast_path if is_one_key else None)
+        part.command_bytes += size or command_memory(arguments)
         part.writes = part.writes or command.writes
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))
@@ -202,29 +184,35 @@ class MultiSlotRequest:
         """Builds one reply per command from the slots' replies, yielding between steps, and then calls `done`."""
         at = 0
         for call in self._calls:
-            count = 1 if call.command.multi_slot is None else len(call.keys)
+            count = 1 if _rule_of(call) is None else len(call.keys)
             pieces, errors = self._pieces[at : at + count], []
             at += count
             for piece in pieces:
                 if is_error(piece):
                     errors.append(piece)
                 yield
-            self.replies.append(_merge_replies(call.command, pieces, errors))
+            self.replies.append(_merge_replies(call, pieces, errors))
         self._pieces = []
         self._charge(-self._held_bytes)
         self._done(self)
         return None
 
 
-def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list[bytes]) -> bytes:
+def _rule_of(call: CommandCall) -> MultiSlotRule | None:
+    """Returns how to divide a command by key, or None if it stays whole, as a long one does in a pinned database."""
+    return None if call.pinned and len(call.keys) > IN_FLIGHT_MAX else call.command.multi_slot
+
+
+def _merge_replies(call: CommandCall, pieces: list[bytes], errors: list[bytes]) -> bytes:
     """Merges `pieces`, the replies for each key of a command, into one reply. `errors` has the pieces that are errors.
     A write that succeeded only for some keys gets the error UNCERTAIN.
     """
-    if command.multi_slot is None:
+    rule = _rule_of(call)
+    if rule is None:
         return pieces[0]
     if not errors:
-        return command.multi_slot.merge(pieces)
-    if command.writes and len(errors) < len(pieces):
+        return rule.merge(pieces)
+    if call.command.writes and len(errors) < len(pieces):
         first = errors[0][1:-2].decode("utf-8", "replace")
         return encode(
             OutcomeUnknown(f"it succeeded for all but {len(errors)} of {len(pieces)} keys, which got: {first}"), 2

@@ -4,7 +4,6 @@ reply.
     FastPathSender      one command with a fast path         one operation, such as a `Put`
     GroupedPuts         plain puts of several requests       one `PutMany`
     MergedPuts          a merged request of plain puts       one `PutMany`
-    BulkDelete          many DELs in a pinned database       one `DeleteKeys`
     LeaderCallSender    any commands                         a `LeaderCall`
 
 Rules of this file:
@@ -18,7 +17,6 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
-    BatchTooLarge,
     InvalidRequest,
     NamespaceNotFound,
     OutcomeUnknown,
@@ -33,14 +31,10 @@ from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
-from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
-from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
-    DeleteKeys,
-    DeleteKeysResult,
     Failure,
     GetResult,
     KeyOperation,
@@ -211,34 +205,6 @@ class MergedPuts(_PutManySender):
         request.continue_in_doubt_as(self._parts)
 
 
-class BulkDelete(Sender):
-    """Sends a DEL as a `DeleteKeys` of `packed_keys`. Each key gets a reply of its own."""
-
-    def __init__(self, packed_keys: bytes) -> None:
-        self._packed_keys = packed_keys
-
-    def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        if len(request.commands[0]) > ARGUMENTS_MAX:
-            raise BatchTooLarge(f"a transaction may delete at most {ARGUMENTS_MAX - 1} keys: split it")
-        deletes = DeleteKeys(self._packed_keys, request.namespace)
-        deletes.check(limits)
-        _measure(request, deletes, limits)
-        return True
-
-    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
-        deletes = DeleteKeys(self._packed_keys, request.namespace)
-        context.submit(self, request, Request(None, deletes, request.routed_slot, deadline_ns, request.shard, stamp))
-
-    def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
-        result = reply.result
-        if not isinstance(result, DeleteKeysResult):
-            context.on_error(request, error_in(reply))
-            return
-        if not request.small_reply:
-            context.record_reply_size(request, result_bytes(result))
-        context.succeed(request, [b":1\r\n" if existed else b":0\r\n" for existed in result.existed])
-
-
 class LeaderCallSender(Sender):
     """Sends a request's commands as a leader call. `watch_versions` are the version tags that WATCH has noted."""
 
@@ -246,10 +212,8 @@ class LeaderCallSender(Sender):
         self._watch_versions = watch_versions
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        # Each command has at least one argument. This refuses a huge call before anything walks through it.
-        check_call_size(arguments=len(request.commands))
         if request.writes:
-            request.size, request.small_reply = commands_memory(request.commands), False
+            request.size, request.small_reply = request.memory(), False
         return True
 
     def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
@@ -273,6 +237,7 @@ class LeaderCallSender(Sender):
             hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
             client.access.script_user,
             client.access.script_rights,
+            size=request.memory(),
             deadline_ns=deadline_ns,
         )
 
@@ -283,6 +248,9 @@ class LeaderCallSender(Sender):
         if result.refusal:
             request.in_doubt = False
             context.on_error(request, refusal(result.refusal.decode("utf-8", "surrogateescape")))
+            return
+        if result.lacks_replies:
+            context.fail(request, OutcomeUnknown("it has run, but its reply was lost and was too large to be kept"))
             return
         context.env.stats.count_lookups(request.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:

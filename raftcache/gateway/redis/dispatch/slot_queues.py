@@ -21,7 +21,6 @@ from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
-from raftcache.gateway.redis.execution.limits import command_memory, commands_memory
 from raftcache.ids import Slot
 
 IN_FLIGHT_MAX: Final = 128
@@ -29,7 +28,7 @@ IN_FLIGHT_MAX: Final = 128
 (`LIGHT_BYTES_MAX`). With replies of 1 MiB each, they take half of the default `limits.in_flight_bytes_max`.
 """
 MERGED_BYTES_MAX: Final = 1 << 20
-"""The most memory of the commands that are merged into one request. It is well below the limits of one leader call."""
+"""The most memory of the commands that are merged into one request."""
 
 
 class _MergedRequest(SlotRequest):
@@ -125,9 +124,9 @@ class SlotQueues(RequestOwner):
             return
         parts = [waiting.popleft()]
         if waiting:
-            size, merged_max = _merged_bytes(parts[0]), parts[0].merged_max
+            size, merged_max = parts[0].memory(), parts[0].merged_max
             while waiting:
-                size, merged_max = size + _merged_bytes(waiting[0]), min(merged_max, waiting[0].merged_max)
+                size, merged_max = size + waiting[0].memory(), min(merged_max, waiting[0].merged_max)
                 if size > MERGED_BYTES_MAX or len(parts) >= merged_max:
                     break
                 parts.append(waiting.popleft())
@@ -144,11 +143,3 @@ class SlotQueues(RequestOwner):
                 return
             request.is_bulk = True
         self._dispatcher.send(request)
-
-
-def _merged_bytes(request: SlotRequest) -> int:
-    """Returns the memory of a request's commands, or more than `MERGED_BYTES_MAX` if it has too many to merge."""
-    commands = request.commands
-    if len(commands) == 1:
-        return command_memory(commands[0])
-    return commands_memory(commands) if len(commands) <= IN_FLIGHT_MAX else MERGED_BYTES_MAX + 1

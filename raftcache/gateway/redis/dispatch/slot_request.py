@@ -12,6 +12,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.limits import commands_memory
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
@@ -107,6 +108,8 @@ class SlotRequest:
         """The slot of the commands' keys, or `WHOLE_DATABASE` if the database is pinned."""
         self.commands = commands
         """The arguments of each command, with its name first."""
+        self.command_bytes = 0
+        """The value of `memory`, or 0 if that is not known yet."""
         self.sender = sender
         self.fast_path: FastPath | None = None
         """How to run the request as one operation. Only a request with a single command can have this."""
@@ -169,6 +172,11 @@ class SlotRequest:
             part.small_reply, part.is_bulk, part.in_doubt = self.small_reply, self.is_bulk, True
         self.owner.requeue(parts, 1)
         self.owner.on_finished(self.slot)
+
+    def memory(self) -> int:
+        """Returns the bytes of memory that the commands hold."""
+        self.command_bytes = self.command_bytes or commands_memory(self.commands)
+        return self.command_bytes
 
     def write_queue_key(self) -> tuple[ShardId, str]:
         """Returns the shard and the name of the `WriteQueue` of a routed write."""
@@ -286,6 +294,10 @@ class SenderContext:
 
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         """Completes a request with the encoded `replies` of its commands, and lets the next for its slot start."""
+        raise NotImplementedError
+
+    def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
         raise NotImplementedError
 
     def on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:

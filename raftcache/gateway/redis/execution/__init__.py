@@ -5,9 +5,10 @@ that waited for a slot as one commit, on the condition that the keys which they 
 about connections.
 
 - `executor`: runs leader calls in batches, and runs them again after a conflict.
-- `batch`: which calls commit together, and the operation that commits or confirms them.
+- `batch`: which calls commit together.
+- `commit_builder`: turns their changes into a commit, in parts if it is large.
 - `running_call`: the progress of one leader call through its commands.
-- `cold_calls`: how a call waits for the disk.
+- `cold_calls`: how a command pauses, or waits for the disk.
 - `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `command_table`: the definition of a command, and the lookup by name.
 - `syntax`: declares and parses the arguments of a command.
@@ -17,6 +18,5 @@ about connections.
 - `leader_call`: a leader call and its result.
 - `leader_codec`: their encoding.
 - `limits`: the limits on the memory and work of a call.
-- `slot_sizes`: estimates before anything is sent whether commands will fit those limits.
 - `pacing`: splits long work into steps, so that the event loop stays responsive.
 """

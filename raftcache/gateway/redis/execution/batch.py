@@ -1,4 +1,4 @@
-"""Decides which leader calls commit together, and builds the operation that commits or confirms them.
+"""Decides which leader calls commit together, and whether they must be committed or only confirmed.
 
 Rules of this file:
 - A batch takes the calls that wait when it begins. No timer holds it back, and no later call joins it: the time and the
@@ -17,7 +17,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import KeysBusy, RaftCacheError
+from raftcache.gateway.redis.execution.commit_builder import CommitBuilder
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.running_call import RunningCall
@@ -25,33 +27,26 @@ from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.replies import error_text
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply
-from raftcache.statemachine.operations import (
-    CheckUnchanged,
-    DeleteOnlyCommit,
-    KeyOperation,
-    Operation,
-    OptimisticCommit,
-    SessionStamp,
-)
-from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
-from raftcache.time_budget import TimeBudget
+from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
+from raftcache.statemachine.operations import CheckUnchanged, DeleteOnlyCommit, Operation, SessionStamp
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 BATCH_CALLS_MAX: Final = 256
 """The most leader calls that commit together. Each replica caches their replies in one step of about 1 ms."""
 BATCH_BYTES: Final = 1 << 20
-"""A batch starts no further call once its finished calls hold this much memory, which is a quarter of the default
-`limits.transaction_bytes_max`.
-"""
+"""A batch starts no further call once its finished calls hold this much memory."""
 BATCH_KEYS: Final = 1024
-"""A batch starts no further call once its read keys, changed keys and changed pages add up to this number. That bounds
-the commit, which every replica applies in one step.
+"""A batch starts no further call once its read keys, changed keys and changed pages add up to this number. So the commit
+of small calls needs no parts.
 """
-ENCODED_AT_ONCE_MAX: Final = 64
-"""The most changed pages of collections that a batch encodes without a pause, which takes about a millisecond."""
+COMPARED_STEPS_MAX: Final = 4
+"""One read compares at most this many times `limits.step_records` keys. More are compared by a commit, in steps."""
 BATCH_NS: Final[int] = 50 * NS_PER_MS
 """How long a batch may keep starting commands, so that slow calls do not delay the responses of the quick ones before
 them. The batch's first call is exempt.
 """
+_LACKS_REPLIES: Final = LEADER_RESULT.encode(LeaderResult([], [], lacks_replies=True))
 
 
 class CallBatch:
@@ -101,8 +96,10 @@ class CallBatch:
         self._held_bytes = 0
         self._changed_pages = 0
         self._ends_ns = 0
-        self._preparation: Iterator[None] | None = None
-        """The generator that encodes the finished calls' changed pages, or None until `prepare_commit` starts it."""
+        self.operations: Iterator[Operation | None] | None = None
+        """What is left of `CommitBuilder.operations`, or None unless the commit is being built."""
+        self.commit_id = b""
+        """The batch's item of `Env.open_commits`, or b""."""
 
     def take_calls(self) -> None:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""
@@ -168,58 +165,46 @@ class CallBatch:
         for run in reversed(self.finished):
             run.reset()
             self.unfinished.appendleft(run)
-        self.finished, self.view, self._preparation = [], None, None
+        self.finished, self.view, self.operations = [], None, None
 
-    def prepare_commit(self, view: BatchView, budget: TimeBudget) -> bool:
-        """Encodes changed pages until `budget` is spent. Returns True once `final_operation` can do the rest without
-        stalling the event loop. No further call may run in this batch afterwards.
+    def final_operations(self, view: BatchView, limits: LimitsSection) -> Iterator[Operation | None]:
+        """Returns the operations that must succeed, one after the other, before the responses of the finished calls are
+        valid. None stands for a place to pause. No further call may run in this batch afterwards.
+
+        They are a commit if the calls have changed something, are a retry, or delay other writes with a `Latch`.
+        Otherwise a linearizable read checks that their keys are unchanged. No check is needed if the calls have read no
+        key, or have read all keys from a single state that is known to be fresh.
         """
-        if self._changed_pages <= ENCODED_AT_ONCE_MAX:
-            return True
-        self._preparation = self._preparation or view.prepare_changes()
-        return not any(budget.spent() for _ in self._preparation)
-
-    def final_operation(self, view: BatchView) -> Operation | None:
-        """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they
-        are valid already.
-
-        The operation is a commit if the calls have changed something, are a retry, or delay other writes with a
-        `Latch`. Otherwise it is a linearizable read which checks that their keys are unchanged. No check is needed if
-        the calls have read no key, or have read all keys from a single state that is known to be fresh.
-        """
-        changes = view.changes()
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
-        if needs_stamps or changes or self.latch is not None:
-            return self.commit_of(view.seen(), changes, stamped=needs_stamps, key_set=view.key_set)
-        if not (view.stored or view.key_set) or (self.is_fresh and view.reader.is_snapshot):
-            return None
-        return CheckUnchanged(view.seen(), self.namespace, key_set=view.key_set)
+        if not needs_stamps and self.latch is None:
+            if not (view.stored or view.key_set) or (self.is_fresh and view.reader.is_snapshot):
+                return iter(())
+            is_small = len(view.stored) <= COMPARED_STEPS_MAX * limits.step_records
+            if is_small and view.stored_bytes <= COMMAND_VALUE_BYTES_CEILING and not any(view.keys_to_renew()):
+                seen = [(key, version_tag_of(entry)) for key, entry in view.stored.items()]
+                return iter([CheckUnchanged(seen, self.namespace, key_set=view.key_set)])
+        return CommitBuilder(view, limits).operations(self._replies(limits) if needs_stamps else [])
 
-    def commit_of(
-        self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
-    ) -> OptimisticCommit:
-        """Returns the commit of `changes`. It succeeds only if each key in `seen` still has its version tag. `key_set`
-        adds a condition on which keys exist, as in `BatchView.key_set`.
-
-        With `stamped`, it also carries the session stamp and the response of each finished call. If no change adds
-        data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
-        """
+    def _replies(self, limits: LimitsSection) -> list[tuple[SessionStamp, bytes]]:
+        """Returns the stamp of each finished call, with the response that its session keeps for a retry."""
         replies: list[tuple[SessionStamp, bytes]] = []
-        if stamped:
-            for run in self.finished:
-                assert run.call.stamp is not None, "a command writes, and its flags do not say so"
-                replies.append((run.call.stamp, run.response))
-        if changes and self.view is not None and self.view.grows:
-            return OptimisticCommit(self.slot, seen, changes, replies, self.namespace, key_set)
-        return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
+        for run in self.finished:
+            assert run.call.stamp is not None, "a command writes, and its flags do not say so"
+            fits = len(run.response) + 2 * REQUEST_OVERHEAD_BYTES <= limits.transaction_bytes_max
+            replies.append((run.call.stamp, run.response if fits else _LACKS_REPLIES))
+        return replies
 
-    def refusal_commit(self, refusal: RaftCacheError) -> OptimisticCommit:
+    def empty_commit(self, replies: list[tuple[SessionStamp, bytes]]) -> DeleteOnlyCommit:
+        """Returns a commit that checks and changes no key."""
+        return DeleteOnlyCommit(self.slot, [], [], replies, self.namespace)
+
+    def refusal_commit(self, refusal: RaftCacheError, limits: LimitsSection) -> DeleteOnlyCommit:
         """Returns a commit that changes no key, and records `refusal` as the response of the batch's only call."""
         text = error_text(refusal).encode("utf-8", "surrogateescape")
         self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
         self.finish_call()
         self.is_refusing = True
-        return self.commit_of([], [], stamped=True)
+        return self.empty_commit(self._replies(limits))
 
     def calls(self) -> list[RunningCall]:
         """Returns the batch's finished and unfinished calls, in order."""

@@ -88,8 +88,7 @@ class CollectionPages(PageSource):
         self._meter.count_kept_page(size, items)
 
     def count_changed_page(self) -> None:
-        """Counts a page that will have to be written. Raises: `BatchTooLarge`."""
-        self._meter.count_changed_page()
+        self._meter.changed_pages += 1
 
     def count_added_bytes(self, size: int) -> None:
         """Counts `size` bytes that the change adds to the log. Raises: `BatchTooLarge`, `Overloaded`."""

@@ -4,9 +4,9 @@ A command on keys has a function `run`. It is the command's only implementation,
 scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
 parameters that the command declares (see `syntax`), and return a reply (see `replies`).
 
-A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` that
-takes longer is a generator, or returns one. A `serve` that takes longer returns `Pacer.deferred_reply`. The
-module `limits` bounds all other costs.
+A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` with many
+arguments or keys pauses in its `SlotView`, and in loops over `paced`. One that takes long with few arguments is a
+generator, or returns one. A `serve` that takes longer returns `Pacer.deferred_reply`.
 """
 
 from collections.abc import Callable, Generator
@@ -16,9 +16,14 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.execution.cold_calls import suspendable
-from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
+from raftcache.gateway.redis.execution.cold_calls import (
+    AT_ONCE_MAX,
+    UNPACED_ARGUMENTS_MAX,
+    paced,
+    run_steps,
+    suspendable,
+)
+from raftcache.gateway.redis.execution.limits import WORK_UNIT_BYTES
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
@@ -39,7 +44,7 @@ FastPathFunctions = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOpe
 """The functions `build` and `reply` of a `FastPath`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
-"""The most arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
+"""The most arguments of a command that the client's node handles in one step, such as BLPOP, WATCH or CONFIG SET."""
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
 """A placeholder for the slot of a pinned database, used on the client's node. FLUSHDB changes the real slot, so that is
@@ -181,8 +186,7 @@ class RedisCommand(Generic[AnyClient]):
         in_multi: str = "after",
         while_subscribed: bool = False,
         pipelined: bool = False,
-        paced: bool = False,
-        bulk: bool = False,
+        serves_in_steps: bool = False,
         needs: RequiredRight | None = None,
         access: str = "",
         reads_if: Callable[[*Ts], bool] | None = None,
@@ -254,18 +258,17 @@ class RedisCommand(Generic[AnyClient]):
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
         self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
         """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
-        self.paced = paced or multi_slot is not None
-        """Whether the command processes its arguments a few at a time, and so may have more than `STEP_ARGUMENTS_MAX`.
-        """
-        self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
-        """The argument limit, which applies unless the command is `paced`. A `bulk` command, such as SADD, has a higher
-        limit, because it has few keys and runs in steps.
-        """
+        self.limits_arguments: bool = (serve is not None and not serves_in_steps) or waits is not None
+        """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
         """Returns the command's keys. Raises: `CommandError` if the arguments that locate them are invalid."""
         return self.parser.keys(arguments) if self._find_keys is None else self.parser.call(self._find_keys, arguments)
+
+    def is_long(self, arguments: list[bytes]) -> bool:
+        """Returns whether the command may need to pause, because it has many arguments, or several keys of any size."""
+        return len(arguments) > AT_ONCE_MAX or len(self.keys(arguments)) > UNPACED_ARGUMENTS_MAX
 
     def reads_its_keys(self, arguments: list[bytes]) -> bool:
         """Returns whether these arguments make a write-only command read its keys too, as SET's option GET does."""
@@ -293,21 +296,14 @@ class RedisCommand(Generic[AnyClient]):
         """Checks the arguments against the limits, so that no command fails half done, and returns the keys. Raises:
         `CommandError`, `InvalidRequest`.
         """
-        if len(arguments) > self.arguments_max:
-            raise refusal(f"ERR '{self.name}' may have at most {self.arguments_max} arguments: split it")
+        if self.limits_arguments and len(arguments) > STEP_ARGUMENTS_MAX:
+            raise refusal(f"ERR '{self.name}' may have at most {STEP_ARGUMENTS_MAX} arguments")
         keys = self.keys(arguments)
-        key_bytes = 0
-        for key in keys:
-            key_bytes += len(key)
+        for key in paced(keys):
             if self.creates_keys:
                 check_key(key, limits)
             else:
                 check_lookup_key(key)
-        # They would not fit into one request to the leader, and finding their slots would take long.
-        if key_bytes > limits.transaction_bytes_max and not self.paced:
-            raise BatchTooLarge(
-                f"the keys have {key_bytes} bytes; limits.transaction_bytes_max allows {limits.transaction_bytes_max}"
-            )
         self.parser.check(arguments, limits)
         if self._check is not None and (parameters := self.parser.parse_if_valid(arguments)) is not None:
             self._check(limits, *parameters)
@@ -362,19 +358,34 @@ class CommandTable:
             command = self.find(arguments)
             if command.run is None:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
-            for key in command.checked_keys(arguments, view.limits):
-                if slot_in(view.call.namespace, key) != view.slot:
-                    raise refusal(
-                        f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
-                    )
-            view.may_add = command.creates_keys
-            if view.may_suspend and command.needs is not RequiredRight.EVAL:
-                return SteppedReply(suspendable(partial(command.parser.call, command.run, arguments, view)))
-            reply: Any = command.parser.call(command.run, arguments, view)
+            view.meter.count_scan(WORK_UNIT_BYTES)
+            is_long = len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and command.is_long(arguments)
+            if (is_long or view.may_suspend) and command.needs is not RequiredRight.EVAL:
+                return SteppedReply(suspendable(partial(_run_with_pauses, command, view, arguments)))
+            reply: Any = _run(command, view, arguments)
             # Compiled generators have no common class.
             return SteppedReply(reply) if hasattr(reply, "__next__") else reply
         except CommandError as error:
             return error
+
+
+def _run(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> object:
+    assert command.run is not None
+    if command.needs is not RequiredRight.EVAL:  # The client's node has checked a script's keys, and it may use others.
+        for key in paced(command.checked_keys(arguments, view.limits)):
+            if slot_in(view.call.namespace, key) != view.slot:
+                raise refusal(
+                    f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
+                )
+    view.may_add = command.creates_keys
+    return command.parser.call(command.run, arguments, view)
+
+
+def _run_with_pauses(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> object:
+    reply = run_steps(_run(command, view, arguments))
+    if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
+        return view.meter.encode_array(reply, view.protocol)
+    return reply
 
 
 def _unknown_command(arguments: list[bytes]) -> CommandError:
@@ -399,6 +410,8 @@ class CommandCall:
     keys: list[bytes]
     pinned: bool = False
     """Whether the command is for a pinned database."""
+    size: int = 0
+    """The memory that the command adds to its transaction, or 0 outside one."""
 
     def slot_of(self, key: bytes) -> Slot:
         """Returns the slot of one of the command's keys, which is `WHOLE_DATABASE` in a pinned database."""
@@ -407,4 +420,4 @@ class CommandCall:
 
 def slots_of(calls: list[CommandCall]) -> set[Slot]:
     """Returns the slots of all keys of the commands."""
-    return {call.slot_of(key) for call in calls for key in call.keys}
+    return {call.slot_of(key) for call in calls for key in paced(call.keys[:1] if call.pinned else call.keys)}

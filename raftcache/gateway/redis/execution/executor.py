@@ -13,6 +13,7 @@ Rules of this file:
   such writes while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
+- A large commit is logged in parts, one at a time, between which the shard's other writes go on.
 - A command may return a `DeferredReply`, as a script does.
 - A `RaftCacheError` from a command, raised or deferred, fails its call at once, and no other. Only Redis' own errors
   become replies.
@@ -46,7 +47,7 @@ from raftcache.errors import (
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, suspend
+from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, pause
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
@@ -61,9 +62,10 @@ from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations import (
     CheckUnchanged,
     CheckUnchangedResult,
+    CommitPart,
     CommitResult,
+    InternalResult,
     Operation,
-    OptimisticCommit,
 )
 from raftcache.time_budget import TimeBudget
 
@@ -182,13 +184,25 @@ class CallExecutor:
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
         """Queues the batch's commit or read, with the earliest deadline and oldest namespace epoch of its calls."""
-        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard, latch=batch.latch)
+        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard)
+        if isinstance(operation, CommitPart):
+            self._set_commit_id(batch, operation.commit_id)
+        else:
+            request.latch = batch.latch
         request.local_only = operation.writes() or batch.read_index is None
         for run in batch.calls():
             request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
             request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
         batch.is_committing = operation.writes()
         self._requests.append(request)
+
+    def _set_commit_id(self, batch: CallBatch, commit_id: bytes) -> None:
+        """Protects the parts of the batch's commit from `PageGc`, and leaves its earlier parts to that. b"" is none."""
+        open_commits = self._node.env.open_commits
+        open_commits.discard(batch.commit_id)
+        batch.commit_id = commit_id
+        if commit_id:
+            open_commits.add(commit_id)
 
     # --- Running ------------------------------------------------------------------------------------------------------
 
@@ -253,22 +267,30 @@ class CallExecutor:
             if batch.unfinished and self._is_turn_over():
                 self._make_due(batch)
                 return
-        if not batch.prepare_commit(view, self._budget):
-            self._make_due(batch)
+        self._commit(batch, view)
+
+    def _commit(self, batch: CallBatch, view: BatchView) -> None:
+        """Requests the next of the batch's `final_operations`, or sends the responses if there is none."""
+        operations = batch.operations
+        if operations is None:
+            view.reader.report_hits()
+            operations = batch.final_operations(view, self._gateway.limits) if batch.finished else iter(())
+        for operation in operations:
+            if operation is None and not self._budget.spent():
+                continue
+            batch.operations = operations if operation is None or isinstance(operation, CommitPart) else None
+            if operation is None:
+                self._make_due(batch)
+                return
+            view.reader.check_replica()
+            self._request(batch, operation)
+            batch.earlier = []
+            is_alone = batch.latch is not None or bool(batch.commit_id)
+            if not (is_alone or any(run.forbids_overlap for run in batch.finished)):
+                batch.busy_keys = set(view.changed if batch.is_committing else view.stored)
+                self._maybe_start_batch(self._batches_of_slot(batch), batch.queue)
             return
-        view.reader.report_hits()
-        operation = batch.final_operation(view) if batch.finished else None
-        if operation is None:
-            self._succeed(batch)
-            return
-        view.reader.check_replica()
-        if isinstance(operation, OptimisticCommit):
-            operation.check(self._gateway.limits)
-        self._request(batch, operation)
-        batch.earlier = []
-        if batch.latch is None and not any(run.forbids_overlap for run in batch.finished):
-            batch.busy_keys = set(view.changed if batch.is_committing else view.stored)
-            self._maybe_start_batch(self._batches_of_slot(batch), batch.queue)
+        self._succeed(batch)
 
     def _run_call(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:
         """Continues `run`, the first unfinished call of `batch`. Returns True when it has finished or was left for the
@@ -381,7 +403,8 @@ class CallExecutor:
         self._request_ahead(shared, run)
         view.is_suspended = True
         self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), run.call.deadline_ns)
-        suspend()
+        if not pause():
+            raise NotCached("the command needs a page that is being read from the disk")
 
     def _resume(self, batch: CallBatch, run: RunningCall, view: SlotView) -> None:
         view.is_suspended = False
@@ -394,11 +417,13 @@ class CallExecutor:
 
     def _on_reply(self, batch: CallBatch, reply: Reply) -> bool:
         """Handles the result of the commit or read that `batch` submitted last. Returns True if the caller must now run
-        the batch's calls, for the first time or again.
+        the batch's calls, for the first time or again, or log the next part of its commit.
 
         Raises: `RaftCacheError` if the operation has failed, or the batch has had too many conflicts.
         """
         result, view = reply.result, batch.view
+        if isinstance(result, InternalResult):
+            return True
         if not isinstance(result, (CommitResult, CheckUnchangedResult)):
             raise failure_of(reply) or RaftCacheError(BUG)
         was_fresh, batch.is_fresh = batch.is_fresh, True
@@ -445,7 +470,7 @@ class CallExecutor:
         if batch.conflicts == CONFLICTS_MAX:
             raise Contended("other clients keep changing the keys that the command reads")
         batch.latch = Latch(keys, self._gateway.clock.monotonic_ns() + LATCH_NS)
-        self._request(batch, batch.commit_of([], [], stamped=False))
+        self._request(batch, batch.empty_commit([]))
 
     def _succeed(self, batch: CallBatch) -> None:
         """Sends the responses of the finished calls of `batch`, which are now valid, and ends the batch."""
@@ -476,7 +501,7 @@ class CallExecutor:
             and calls[0].call.is_retry
             and not batch.is_refusing
         ):
-            self._request(batch, batch.refusal_commit(error))
+            self._request(batch, batch.refusal_commit(error, self._gateway.limits))
             return
         else:
             for run in calls:
@@ -487,6 +512,8 @@ class CallExecutor:
         """Releases the batch's latch and the calls that it has held back, and starts the next batch of its slot."""
         if batch.latch is not None:
             batch.latch.deadline_ns = 0
+        if batch.commit_id:
+            self._set_commit_id(batch, b"")
         batches = self._batches_of_slot(batch)
         batches.remove(batch)
         batch.queue.extendleft(reversed(batch.held))

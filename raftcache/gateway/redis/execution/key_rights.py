@@ -8,6 +8,7 @@ user up, because its copy of the users and roles may be older or newer.
 from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand
 from raftcache.gateway.redis.protocol.rpcs import KEY_RIGHTS
 
@@ -39,7 +40,7 @@ class KeyRights:
         if not self.readable.everything and command.reads_any_key(arguments):
             return f"read all keys in namespace '{self.namespace}'"
         last, reads_all = len(command.key_access) - 1, command.reads_its_keys(arguments)
-        for position, key in enumerate(keys):
+        for position, key in enumerate(paced(keys)):
             access = command.key_access[min(position, last)]
             if access & WRITE and not self.writable.contains(key):
                 return f"write this key in namespace '{self.namespace}'"

@@ -39,8 +39,10 @@ class LeaderCall:
     """The user's encoded `KeyRights`, which limit what the call's scripts may do. If empty, scripts can use no key."""
     timeout_ns: int = 0
     """The time that was left when the call was sent. It travels in place of `deadline_ns`, because clocks differ."""
-    hashed: list[U32] | None = None
-    """The positions of the EVALs that travel with a SHA-1 in place of their source."""
+    size: int = 0
+    """The memory of the commands in bytes."""
+    transfer: int = 0
+    """The number under which the leader may fetch the commands (`call_transfer`), or 0 if they are complete."""
     deadline_ns: Local[int] = 0
 
 
@@ -68,3 +70,5 @@ class LeaderResult:
     """
     ttl_ms: U32 = 0
     """The shortest TTL of the keys that the commands have read, or 0 if none has one. It is capped at 49 days."""
+    lacks_replies: bool = False
+    """Whether the call has taken effect in an earlier attempt, whose replies were too large for the log."""

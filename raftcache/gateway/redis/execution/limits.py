@@ -1,46 +1,27 @@
 """Limits on the memory and work of Redis commands, which apply to every command without code of its own.
 
-- `RedisCommand.checked_keys` limits the arguments that one step handles (`STEP_ARGUMENTS_MAX`).
-- `CostMeter` counts the keys and bytes that the commands of a call read, write and return. Commands reach keys only
-  through a `SlotView`, and only the meter encodes their replies, so they cannot avoid it.
+- `CostMeter` counts what the commands of a call read, write and return. Commands reach keys only through a `SlotView`,
+  and only the meter encodes their replies, so they cannot avoid it. It also makes long commands `pause`.
 - `RedisReplyLimit` limits a reply that is assembled from several slots or commands.
 
 The limits of a call count keys and bytes, never time. So every leader refuses the same calls, and a refusal is final.
 """
 
-from itertools import chain
+from io import BytesIO
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.protocol.replies import encode, encoded_bytes
+from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX, pause
+from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
 
-CALL_KEYS_MAX: Final = 10_000
-"""The maximum number of distinct keys that one leader call may read, and that it may change. Every replica applies the
-call's commit in one step, which takes up to a tenth of a second.
-"""
-CALL_PAGES_MAX: Final = 12_000
-"""The maximum number of pages of collections that one leader call may change. It is enough to add 5,000 members to a
-sorted set of any size, and each replica applies it in about a tenth of a second.
-"""
-
-PAGE_READ_COST_BYTES: Final = 7 << 10
-"""The bytes charged against `WORK_BYTES_MAX` for reading one page of a collection, on top of the page's length. This
-limits a leader call to about 130,000 pages. Reading those takes 2 to 3 seconds, so a larger call is refused before the
-default `redis.deadline_ms` expires.
-"""
-
+WORK_UNIT_BYTES: Final = 8 << 10
+"""The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
+PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
+KEY_BYTES: Final = 256
+"""The memory that a call takes for each key that it reads or writes, beyond the key's bytes and its value."""
 KEPT_ITEM_BYTES: Final = 96
 """The memory that an item of a decoded page takes beyond its bytes: two `bytes` objects, and their places in lists."""
-
-CALL_ARGUMENTS_MAX: Final = 65_536
-"""The maximum total number of arguments in one leader call: enough for a SET and an EXPIRE of `CALL_KEYS_MAX` keys. It
-is limited because a call is encoded and decoded in one step, at about a microsecond per argument.
-"""
-WORK_BYTES_MAX: Final = 1 << 30
-"""The maximum bytes of all values and replies that the commands of a leader call produce, including those that are
-overwritten later. Producing that much takes about half a second, during which the slot's other calls wait.
-"""
 SHORT_REPLY_BYTES_MAX: Final = 256
 """A reply of up to this size is never replaced by a "too large" error, because the error would be no shorter."""
 
@@ -49,9 +30,8 @@ class CostMeter:
     """Counts and limits the bytes that one leader call reads, writes and returns. Its memory is counted in
     `Gateway.in_flight` until `close` is called.
 
-    `count_read`, `count_write`, `count_kept_page` and `encode` raise `BatchTooLarge` if the call exceeds a per-call
-    limit. They raise `Overloaded` if the call is large and other requests already hold half of
-    `limits.in_flight_bytes_max`, because the other half is kept for small requests.
+    The methods that count raise `BatchTooLarge` if the call exceeds a limit. They raise `Overloaded` if the call is large
+    and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is kept for small ones.
     """
 
     def __init__(self, gateway: Gateway, request_bytes: int) -> None:
@@ -61,8 +41,7 @@ class CostMeter:
         self._written_bytes = 0
         self._reply_bytes = 0
         self._work_bytes = 0
-        self._decoded_bytes = 0
-        """The memory that decoded pages of collections take. It is bounded by the limits on pages and on bytes read."""
+        self._unpaused_bytes = 0
         self.changed_pages = 0
         """The number of pages of collections that the commands have changed."""
         self.held_bytes = request_bytes
@@ -72,50 +51,62 @@ class CostMeter:
     def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them."""
         self._read_bytes += size
-        check_reply_bytes(self._read_bytes, self._gateway.limits.batch_reply_bytes_max)
+        check_call_bytes("reads", self._read_bytes, self._gateway.limits.redis_call_bytes_max)
         self._reserve_memory()
 
     def count_write(self, size: int, *, replaced: int) -> None:
         """Counts a write of `size` bytes. `replaced` is the size of this call's earlier write that it overwrites."""
         self._written_bytes += size - replaced
-        if self._written_bytes > (bytes_max := self._gateway.limits.transaction_bytes_max):
-            raise BatchTooLarge(
-                f"the commands on one slot write more than limits.transaction_bytes_max allows, {bytes_max} bytes"
-            )
-        self._count_work(size)
+        check_call_bytes("changes", self._written_bytes, self._gateway.limits.redis_call_bytes_max)
         self._reserve_memory()
+        self.count_scan(size)
 
     def count_scan(self, size: int) -> None:
-        """Counts work that takes as long as processing `size` bytes of a value, such as counting their bits. Raises:
-        `BatchTooLarge` beyond `WORK_BYTES_MAX`.
-        """
-        self._count_work(size)
+        """Counts work that takes as long as processing `size` bytes of a value, such as counting their bits."""
+        self._work_bytes += size
+        work_max = self._gateway.limits.redis_call_work_max
+        if self._work_bytes > work_max * WORK_UNIT_BYTES:
+            what = f"the command, transaction or script does more than {work_max} units of work"
+            raise BatchTooLarge.beyond("limits.redis_call_work_max", what, limit=work_max, actual=work_max + 1)
+        self.pace(size)
+
+    def pace(self, size: int) -> None:
+        """Is `count_scan` for work that no limit counts."""
+        self._unpaused_bytes += size
+        if self._unpaused_bytes >= PAUSE_BYTES:
+            self._unpaused_bytes = 0
+            pause()
+
+    def is_small_with(self, size: int) -> bool:
+        """Returns whether the call has read so little that it may as well keep `size` bytes more."""
+        return self._read_bytes + size <= self._gateway.limits.step_bytes
 
     def read_bytes_left(self) -> int:
         """Returns how many more bytes `count_read` accepts."""
-        return self._gateway.limits.batch_reply_bytes_max - self._read_bytes
+        return self._gateway.limits.redis_call_bytes_max - self._read_bytes
 
     def release_read(self, size: int) -> None:
         """Stops counting `size` bytes that `count_read` has counted, because they are no longer kept."""
         self._read_bytes -= size
 
     def count_page_read(self, size: int) -> None:
-        """Counts the work of reading a page of `size` bytes, which is not kept. Raises: `BatchTooLarge`."""
-        self._count_work(PAGE_READ_COST_BYTES + size)
+        """Counts the work of reading a page of `size` bytes, which is not kept."""
+        self.count_scan(max(WORK_UNIT_BYTES, size))
 
     def count_kept_page(self, size: int, items: int) -> None:
         """Counts a page that stays in memory in both stored and decoded form. It has `size` bytes and `items` items."""
-        self._decoded_bytes += size + KEPT_ITEM_BYTES * items
-        self.count_read(size)
+        self.count_read(2 * size + KEPT_ITEM_BYTES * items)
 
-    def count_changed_page(self) -> None:
-        """Counts a page of a collection that the commands change. Raises: `BatchTooLarge` beyond `CALL_PAGES_MAX`."""
-        self.changed_pages += 1
-        if self.changed_pages > CALL_PAGES_MAX:
-            raise BatchTooLarge(
-                f"a command, script or transaction may change at most {CALL_PAGES_MAX} pages of collections: add or remove "
-                "fewer elements at a time. Nothing was changed"
-            )
+    def encode_array(self, replies: list[object], protocol: int) -> EncodedReply:
+        """Encodes a long array, with pauses. The result must still pass through `encode`."""
+        data = BytesIO()
+        data.write(b"*%d\r\n" % len(replies))
+        for at in range(0, len(replies), AT_ONCE_MAX):
+            part = replies[at : at + AT_ONCE_MAX]
+            check_reply_bytes(data.tell() + encoded_bytes(part), self._gateway.limits.batch_reply_bytes_max)
+            data.writelines([encode(each, protocol) for each in part])
+            pause()
+        return EncodedReply(data.getvalue())
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
         """Checks the size of a reply against the limits, and only then encodes it. `kept` is False if the reply goes to
@@ -123,7 +114,7 @@ class CostMeter:
         """
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.limits.batch_reply_bytes_max)
-        self._count_work(size)
+        self.count_scan(size)
         if kept:
             self._reply_bytes += size
             self._reserve_memory()
@@ -132,25 +123,15 @@ class CostMeter:
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
         self._read_bytes = self._written_bytes = self._reply_bytes = self._work_bytes = self.changed_pages = 0
-        self._decoded_bytes = 0
         self._set_held_bytes(self._request_bytes)
 
     def close(self) -> None:
         """Stops counting the call's memory as in flight."""
         self._set_held_bytes(0)
 
-    def _count_work(self, size: int) -> None:
-        """Counts `size` bytes of work, which bounds the CPU time. Raises: `BatchTooLarge` past `WORK_BYTES_MAX`."""
-        self._work_bytes += size
-        if self._work_bytes > WORK_BYTES_MAX:
-            raise BatchTooLarge(
-                f"the commands on one slot process more than {WORK_BYTES_MAX} bytes of values: send fewer at a time, or read a large collection in parts"
-            )
-
     def _reserve_memory(self) -> None:
         """Counts the memory that the call now holds as in flight. Raises: `Overloaded`."""
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
-        size += self._decoded_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
         if size > gateway.limits.transaction_bytes_max and others_bytes > gateway.limits.in_flight_bytes_max // 2:
             raise Overloaded("other large requests hold half of the memory for requests at the leader")
@@ -186,23 +167,15 @@ class RedisReplyLimit:
 def check_reply_bytes(size: int, bytes_max: int) -> None:
     """Raises `BatchTooLarge` if `size` exceeds `bytes_max`, the value of `limits.batch_reply_bytes_max`."""
     if size > bytes_max:
-        raise BatchTooLarge(
-            f"the command reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
-        )
+        what = f"the reply has {size} bytes or more"
+        raise BatchTooLarge.beyond("limits.batch_reply_bytes_max", what, limit=bytes_max, actual=size)
 
 
-def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
-    """Raises `BatchTooLarge` if a leader call has too many distinct keys or too many arguments."""
-    if keys > CALL_KEYS_MAX:
-        raise BatchTooLarge(
-            f"a command, script or transaction may use at most {CALL_KEYS_MAX} keys of a pinned database, or of one slot of a "
-            "sharded one: split it"
-        )
-    if arguments > CALL_ARGUMENTS_MAX:
-        raise BatchTooLarge(
-            f"the commands on a pinned database, or on one slot of a sharded one, may have at most {CALL_ARGUMENTS_MAX} "
-            "arguments together: split them"
-        )
+def check_call_bytes(verb: str, size: int, bytes_max: int) -> None:
+    """Raises `BatchTooLarge` if `size` exceeds `bytes_max`, the value of `limits.redis_call_bytes_max`."""
+    if size > bytes_max:
+        what = f"the command, transaction or script {verb} {size} bytes or more"
+        raise BatchTooLarge.beyond("limits.redis_call_bytes_max", what, limit=bytes_max, actual=size)
 
 
 def command_memory(arguments: list[bytes]) -> int:
@@ -214,5 +187,8 @@ def command_memory(arguments: list[bytes]) -> int:
 
 
 def commands_memory(commands: list[list[bytes]]) -> int:
-    """Estimates the bytes of memory that the commands hold. It equals the sum of `command_memory`, but is faster."""
-    return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))
+    """Returns the sum of `command_memory`."""
+    size = 0
+    for arguments in commands:
+        size += command_memory(arguments)
+    return size

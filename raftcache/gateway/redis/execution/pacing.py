@@ -12,29 +12,14 @@ from typing import Any, Final
 from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.caller import BUG
+from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX as AT_ONCE_MAX
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.gateway.redis.execution.command_table import Steps as Steps
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.time_budget import SharedBudget
 
-AT_ONCE_MAX: Final = 256
-"""The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 LIGHT_AT_ONCE: Final = 8
 """The number of cheap commands between two readings of the clock. A reading adds some percent to such a command."""
-LONG_KEY_BYTES: Final = 4 << 10
-LONG_AT_ONCE_MAX: Final = 8
-"""The number of arguments that are processed in one step if a key is longer than `LONG_KEY_BYTES`. It is small because
-finding the slot of a key takes 4 us for each KiB.
-"""
-
-
-def arguments_at_once(arguments: list[bytes], key_step: int) -> int:
-    """Returns how many of a command's `arguments` may be processed in one step: an even number, which is lower if the
-    keys are long. Every `key_step`-th argument is a key, such as every second for MSET; 0 means no keys.
-    """
-    if len(arguments) > LONG_AT_ONCE_MAX and key_step and max(map(len, arguments[1::key_step])) > LONG_KEY_BYTES:
-        return LONG_AT_ONCE_MAX
-    return AT_ONCE_MAX
 
 
 class Pacer:

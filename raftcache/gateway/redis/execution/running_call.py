@@ -11,7 +11,7 @@ from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
-from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
+from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.node.replica_reader import ReplicaReader
@@ -31,7 +31,7 @@ class RunningCall:
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
-        self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
+        self.meter = CostMeter(gateway, call.size + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
         self.was_held = False

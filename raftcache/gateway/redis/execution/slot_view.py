@@ -5,7 +5,8 @@
     `ReplicaReader`  the replica's state machine
 
 Rules of this file:
-- A key is read from the state machine when a command first looks at it, and only once in a batch.
+- A key is read from the state machine when a command first looks at it. A large call keeps its value or collection only
+  if a command needs that, and reads the key again if a later one does.
 - A call changes the `BatchView` only when it has ended well. So a call that is refused or stopped leaves nothing there.
 - A key becomes a condition of the commit only if a command has looked at its stored state.
 - The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
@@ -14,37 +15,27 @@ Rules of this file:
 - Time stands still for the whole batch, as in a Redis script.
 """
 
-from collections.abc import Generator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import KeysBusy
+from raftcache.errors import CollectionChanged, KeysBusy
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
+from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.model.limits import check_key, check_value
-from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
-from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ListKeysResult, ValueType
+from raftcache.statemachine.model.results import ListKeysResult, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import (
-    Delete,
-    KeyEntry,
-    KeyOperation,
-    ListKeys,
-    Put,
-    PutCollection,
-    Scan,
-    ScanResult,
-    Touch,
-)
+from raftcache.statemachine.operations import KeyEntry, ListKeys, Scan, ScanResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
@@ -91,6 +82,8 @@ class ViewEntry:
     value_type: ValueType = ValueType.STRING
     collection: Collection | None = None
     """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
+    lacks_content: bool = False
+    """Whether the value and the collection are left out, because only `SlotView.find` has looked at the key."""
 
 
 def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
@@ -100,11 +93,11 @@ def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
     if entry is None:
         return None
     left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
-    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type)
+    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type, None, not entry.key)
 
 
 class BatchView:
-    """The keys of one slot with a batch's changes so far. `seen` and `changes` describe their net effect."""
+    """The keys of one slot with a batch's changes so far."""
 
     def __init__(self, reader: ReplicaReader, calls: list[LeaderCall]) -> None:
         self.reader = reader
@@ -115,7 +108,11 @@ class BatchView:
         """A cache of the keys that `SlotView.peek` has read from the shard. A key leaves it at its first regular read.
         """
         self.stored: dict[bytes, KeyEntry | None] = {}
-        """The keys whose stored state a call has looked at; None stands for an absent key."""
+        """The keys whose stored state a call has looked at; None stands for an absent key. An entry whose
+        content was left out has an empty `key`.
+        """
+        self.stored_bytes = 0
+        """The total size of the values that were read from the shard, whether they were kept or not."""
         self.changed: dict[bytes, ViewEntry | None] = {}
         """The new state of each key that a call has changed; None stands for a deleted key."""
         self.written: set[bytes] = set()
@@ -133,14 +130,7 @@ class BatchView:
         self.awaited_keys: set[bytes] | None = None
         """The item of `busy_keys` that has last raised `KeysBusy`."""
         self.grows = False
-        """Whether the batch may add data. If not, it can commit even on a full disk. It is valid only after `changes`.
-        """
-
-    def seen(self) -> list[tuple[bytes, bytes]]:
-        """Returns `(key, version tag)` for each key that was read from the shard. The calls' replies and changes are
-        valid only while these tags are unchanged.
-        """
-        return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
+        """Whether the batch may add data. If not, it can commit on a full disk. `CommitBuilder` may still set it."""
 
     def check_not_busy(self, key: bytes | None) -> None:
         """Raises `KeysBusy` if an earlier batch may change `key`, or with None, any key."""
@@ -158,40 +148,11 @@ class BatchView:
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
-    def prepare_changes(self) -> Generator[None, None, None]:
-        """Does the slow part of `changes` in advance: it encodes the changed leaf pages of collections, yielding
-        between steps. No leader call may run on this batch afterwards.
-        """
-        for key, item in self.changed.items():
-            if item is not None and item.collection is not None and key in self.written:
-                yield from item.collection.encode_leaves()
-
-    def changes(self) -> list[KeyOperation]:
-        """Returns the net effect of the calls, as at most one operation for each key. It includes the renewal of the
-        sliding TTLs of the keys that they have only read. Call it once, after the last call has ended.
-        """
-        namespace = self.namespace
-        changes: list[KeyOperation] = []
-        for key, item in self.changed.items():
-            if item is None:
-                changes.append(Delete(key, namespace=namespace))
-            elif key in self.written and item.collection is not None:
-                encoded, expiry = item.collection.encode(), item.expiry
-                self.grows = self.grows or encoded.footprint > item.collection.stored_footprint
-                changes.append(
-                    PutCollection(
-                        key, encoded.root, encoded.spliced, encoded.freed, expiry.ttl_ms, expiry.kind, namespace
-                    )
-                )
-            elif key in self.written:
-                expiry, self.grows = item.expiry, True
-                changes.append(Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=namespace))
-            else:
-                changes.append(Touch(key, item.expiry.ttl_ms, item.expiry.kind, namespace=namespace))
+    def keys_to_renew(self) -> Iterator[bytes]:
+        """Yields the keys that the calls have only read, and whose sliding TTL that renews."""
         for key, entry in self.stored.items():
             if entry is not None and entry.sliding_ms and needs_renewal(entry) and key not in self.changed:
-                changes.append(Touch(key, 0, TtlKind.KEEP, namespace=namespace))
-        return changes
+                yield key
 
 
 class SlotView:
@@ -241,7 +202,7 @@ class SlotView:
         self._changed: dict[bytes, ViewEntry | None] = {}
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
-        """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
+        """The changed keys that got a new value and not just a new TTL, each with the bytes counted for it."""
 
     @property
     def now_ms(self) -> int:
@@ -255,24 +216,55 @@ class SlotView:
         """
         if key in self._batch.changed:
             return b""
-        return self._batch.reader.revision if self.get(key) is None else version_tag_of(self._stored_entry(key))
+        return self._batch.reader.revision if self.find(key) is None else version_tag_of(self._stored_entry(key))
 
     def get(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry after the commands so far, or None if the key is absent."""
+        item = self._entry(key, needs_content=True)
+        if item is not None and item.lacks_content:
+            item = (self._changed if key in self._changed else self._before)[key] = self._own_entry(key, item)
+        return item
+
+    def find(self, key: bytes, *, counted: bool = False) -> ViewEntry | None:
+        """Is `get` for a command that needs only the key's type and expiry. No limit counts the size of its content.
+        With `counted`, it counts a keyspace hit or miss.
+        """
+        item = self._entry(key, needs_content=False)
+        return self._count_lookup(item) if counted else item
+
+    def _entry(self, key: bytes, *, needs_content: bool) -> ViewEntry | None:
         if key in self._changed:
             return self._changed[key]
         if key in self._before:
             return self._before[key]
-        check_call_size(keys=len(self._before) + 1)
-        self._count_key(key)
-        item = self._batch.changed[key] if key in self._batch.changed else _view_entry_of(self._stored_entry(key))
-        self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
-        if item is not None and item.value_type is not ValueType.STRING:
-            item = ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
+        self.meter.count_read(KEY_BYTES + len(key))
+        batch = self._batch
+        item = batch.changed[key] if key in batch.changed else _view_entry_of(self._stored_entry(key, needs_content))
+        if item is not None and not item.lacks_content:
+            item = self._own_entry(key, item)
         if item is not None and item.expiry.left_ms > 0:
             self.ttl_ms = min(self.ttl_ms or item.expiry.left_ms, item.expiry.left_ms)
         self._before[key] = item
         return item
+
+    def _own_entry(self, key: bytes, item: ViewEntry) -> ViewEntry:
+        """Counts the content of `item`, and returns it with this call's private version of its collection.
+
+        Raises: `CollectionChanged` if the content was left out, and the key has changed since.
+        """
+        if item.lacks_content:
+            stored, batch = self._stored_entry(key), self._batch
+            assert stored is not None, "an absent key lacks its content"
+            if not stored.key:
+                again = batch.reader.get(key, batch.namespace, batch.slot)
+                if again is None or again.mod_revision != stored.mod_revision:
+                    raise CollectionChanged("another client has changed a key that the command reads")
+                stored.key, stored.value, stored.root = again.key, again.value, again.root
+            item = ViewEntry(stored.value, item.expiry, item.value_type)
+        if item.value_type is ValueType.STRING:
+            self.meter.count_read(len(item.value))
+            return item
+        return ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
         """Returns this call's private version of a collection, from the batch's `changed` one or the stored one."""
@@ -293,24 +285,22 @@ class SlotView:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
         return {*self._batch.stored, *self._stored}
 
-    def _count_key(self, key: bytes) -> None:
-        """Counts the length of `key` against the limit on written bytes, if it is a long key that the commands use for
-        the first time. The commit's log entry contains every key that was used, even one that was only read. Short keys
-        need no counting, because the limit on the number of keys bounds their bytes.
-        """
-        if len(key) > PLAIN_KEY_BYTES_MAX and key not in self._before and key not in self._changed:
-            self.meter.count_write(len(key), replaced=0)
-
-    def _stored_entry(self, key: bytes) -> KeyEntry | None:
+    def _stored_entry(self, key: bytes, needs_content: bool = False) -> KeyEntry | None:
         """Returns the key's stored entry, or None if it is absent. The commit will fail if the key changes meanwhile."""
         batch = self._batch
         if key in batch.stored:
             return batch.stored[key]
-        if key not in self._stored:
-            batch.check_not_busy(key)
-            peeked = key in batch.peeked
-            self._stored[key] = batch.peeked.pop(key) if peeked else batch.reader.get(key, batch.namespace, batch.slot)
-        return self._stored[key]
+        if key in self._stored:
+            return self._stored[key]
+        batch.check_not_busy(key)
+        entry = batch.peeked.pop(key) if key in batch.peeked else batch.reader.get(key, batch.namespace, batch.slot)
+        size = 0 if entry is None else len(entry.value) + len(entry.root)
+        if entry is not None and not (needs_content or self.meter.is_small_with(size)):
+            entry.key = entry.value = entry.root = b""
+        self._stored[key] = entry
+        batch.stored_bytes += size
+        self.meter.pace(RECORD_WORK_BYTES + len(key) + size)
+        return entry
 
     def peek(self, key: bytes, kept_bytes_max: int) -> ViewEntry | None:
         """Like `get`, but the commit does not check that the key is unchanged, so no reply may depend on the result.
@@ -359,7 +349,9 @@ class SlotView:
 
     def look_up(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry, or None if it is absent, and counts a keyspace hit or miss for INFO."""
-        item = self.get(key)
+        return self._count_lookup(self.get(key))
+
+    def _count_lookup(self, item: ViewEntry | None) -> ViewEntry | None:
         if item is None:
             self.misses += 1
         else:
@@ -405,7 +397,7 @@ class SlotView:
         Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
         default TTL.
         """
-        item = self.get(key)
+        item = self.find(key)
         if not collection.length() and collection.value_type is not ValueType.STREAM:
             self.delete(key)
             return
@@ -425,7 +417,7 @@ class SlotView:
         """
         check_value(value, self.limits)
         if expiry is None:
-            item = self.get(key)
+            item = self.find(key)
             expiry = DEFAULT_EXPIRY if item is None else item.expiry
         self._write(key, ViewEntry(value, self._resolved(expiry)))
 
@@ -438,23 +430,21 @@ class SlotView:
     def _write(self, key: bytes, item: ViewEntry) -> None:
         """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest`."""
         check_key(key, self.limits)
-        self._count_key(key)
-        self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))
-        self._written[key] = len(item.value)
+        size = KEY_BYTES + len(key) + len(item.value)
+        self.meter.count_write(size, replaced=self._written.get(key, 0))
+        self._written[key] = size
         self._changed[key] = None if item.expiry.left_ms < 0 else item
-        check_call_size(keys=len(self._changed))
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
-        item = self.get(key)
+        item = self.find(key)
         if item is not None:
-            self._changed[key] = (
-                None if expiry.left_ms < 0 else ViewEntry(item.value, expiry, item.value_type, item.collection)
-            )
+            changed = ViewEntry(item.value, expiry, item.value_type, item.collection, item.lacks_content)
+            self._changed[key] = None if expiry.left_ms < 0 else changed
 
     def delete(self, key: bytes) -> bool:
         """Deletes the key in this view, and returns whether it existed."""
-        if self.get(key) is None:
+        if self.find(key) is None:
             return False
         self.meter.count_write(0, replaced=self._written.pop(key, 0))
         self._changed[key] = None
@@ -492,5 +482,4 @@ class SlotView:
         batch.stored.update(self._stored)
         batch.changed.update(self._changed)
         batch.grows = batch.grows or self._has_added
-        for key in self._written:
-            batch.written.add(key)
+        batch.written.update(self._written)

@@ -19,11 +19,15 @@ from dataclasses import dataclass, replace
 from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.execution.cold_calls import pause
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, text
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+PAUSE_ARGUMENTS: Final = 1024
+"""Parsing and checking pause after this many arguments."""
 
 
 class ArgumentReader:
@@ -71,6 +75,8 @@ class ArgumentReader:
         if self._at == self._end:
             raise CommandError(SYNTAX_ERROR)
         self._at += 1
+        if not self._at % PAUSE_ARGUMENTS:
+            pause()
         self._peeked = None
         return self.arguments[self._at - 1]
 
@@ -321,3 +327,5 @@ class CommandParser:
             assert check is not None
             for at in range(first, len(arguments) - self._reserved if part.more else first + part.count):
                 check(arguments[at], limits)
+                if not at % PAUSE_ARGUMENTS:
+                    pause()

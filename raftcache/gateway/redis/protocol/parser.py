@@ -13,10 +13,6 @@ from raftcache.gateway.redis.protocol.replies import CommandError, text
 
 LINE_BYTES_MAX: Final = 64 << 10
 """The maximum length of an inline command or any other line, as in Redis."""
-ARGUMENTS_MAX: Final = 200_001
-"""The maximum number of arguments of one command, its name included. It allows an MSET of 100,000 keys."""
-COMMAND_BYTES_MAX: Final = 64 << 20
-"""The maximum memory of all arguments of one command."""
 ARGUMENT_BYTES_MAX: Final = 20 << 20
 """The maximum size of one argument, which is copied in one step. Exceeding it closes the connection. It is set above
 the limit on values, so that a slightly oversized value only gets an error reply.
@@ -51,7 +47,9 @@ browser post commands to a loopback port.
 class RespParser:
     """An incremental parser for commands in RESP or inline form. `feed` gives it bytes; `next` returns commands."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        """`bytes_max` is `limits.redis_call_bytes_max`."""
+        self._bytes_max = bytes_max
         self.unauthenticated = False
         """Whether the client has yet to sign in, so that only small commands are accepted."""
         self.waiting_bytes = 0
@@ -99,7 +97,8 @@ class RespParser:
             if first != _ARRAY:
                 line = self._read_line()
                 return None if line is None else _parse_inline(line)
-            count = self._read_length(_ARRAY, UNAUTHENTICATED_ARGUMENTS_MAX if self.unauthenticated else ARGUMENTS_MAX)
+            count_max = self._bytes_max // ARGUMENT_OVERHEAD_BYTES
+            count = self._read_length(_ARRAY, UNAUTHENTICATED_ARGUMENTS_MAX if self.unauthenticated else count_max)
             if count == _INCOMPLETE:
                 return None
             self._missing = count
@@ -115,7 +114,7 @@ class RespParser:
             if self._missing <= missing_min or self._size > size_max:
                 return []
             if self._length == _INCOMPLETE:
-                self._length = self._read_length(_BULK, min(bytes_max, COMMAND_BYTES_MAX - self._size))
+                self._length = self._read_length(_BULK, min(bytes_max, self._bytes_max - self._size))
             if self._length == _INCOMPLETE:
                 return None
             end = self._at + self._length
@@ -227,7 +226,8 @@ def _parse_length(line: bytes, type_byte: int, length_max: int, *, unauthenticat
     if length > length_max and unauthenticated:
         raise _protocol_error(f"unauthenticated {what} length")
     if length > length_max:
-        raise _protocol_error(f"invalid {what} length (at most {length_max})")
+        setting = "limits.value_bytes_max" if length_max == ARGUMENT_BYTES_MAX else "limits.redis_call_bytes_max"
+        raise _protocol_error(f"invalid {what} length (beyond {setting})")
     return length
 
 

@@ -17,6 +17,12 @@ LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=N
 encoded `LeaderResult`.
 """
 
+CommandsPiece = tuple[bool, list[list[bytes]], bool]
+"""`(whether its first command continues the last one of the piece before, commands, whether it is the last piece)`."""
+
+FETCH_COMMANDS: Final = Rpc(150, tuple[int, int], CommandsPiece, timeout_ms=10_000)
+"""Asks the sender of a leader call for a piece of its commands. The request is `(LeaderCall.transfer, piece number)`."""
+
 KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes]])
 """The format of the `KeyRights` in a leader call: `(user, namespace, readable prefixes, writable prefixes, publishable
 prefixes)`.

@@ -21,6 +21,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
 from raftcache.gateway.redis.protocol.patterns import literal_prefix
@@ -69,6 +70,7 @@ class ClientAccess:
         self._connection = connection
         self._generation = -1
         """The `Authorizer.generation` at the last `refresh`, or -1 if the client has given other credentials since."""
+        self._adopted_ns = 0
         self._unchecked = False
         """Whether `permissions` were fetched while access control was off, so that the login was not checked."""
         self._key_rights: KeyRights | None = None
@@ -83,6 +85,10 @@ class ClientAccess:
     def is_current(self) -> bool:
         """Returns whether neither the client's credentials nor anybody's rights have changed since `refresh`."""
         return self._generation == self._authorizer.generation
+
+    def is_unchanged_since(self, time_ns: int) -> bool:
+        """Returns whether the client has had the same valid permissions since before the monotonic time `time_ns`."""
+        return self.is_current() and self.usable and self._adopted_ns < time_ns
 
     def refresh(self) -> bool:
         """Reloads the client's permissions, and returns True. If the client's password must be checked first, it
@@ -129,6 +135,7 @@ class ClientAccess:
     def _adopt(self, permissions: Permissions) -> None:
         """Checks the client's commands against `permissions` from now on."""
         self.permissions, self._key_rights = permissions, None
+        self._adopted_ns = self._env.gateway.clock.monotonic_ns()
         self._unchecked = not self._authorizer.enabled
 
     def sign_in(self, user: bytes, secret: bytes, done: OnSignedIn) -> None:
@@ -230,7 +237,7 @@ class ClientAccess:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
                 raise self.deny(command.method, _ON_CHANNELS, forbidden)
         elif needs is RequiredRight.SUBSCRIBE or needs is RequiredRight.PSUBSCRIBE:
-            for name in call.arguments[1:]:
+            for name in paced(call.arguments[1:]):
                 if not self.may_subscribe(name, is_pattern=needs is RequiredRight.PSUBSCRIBE):
                     raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
         elif forbidden := self._forbidden_command(call, namespace):

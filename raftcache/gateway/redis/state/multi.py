@@ -1,19 +1,11 @@
 """The state of a Redis client's transaction before EXEC. The module `commands.transactions` has its rules."""
 
-from typing import Final
-
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
-from raftcache.gateway.redis.execution.limits import command_memory
+from raftcache.gateway.redis.execution.limits import check_call_bytes, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
-from raftcache.gateway.redis.execution.slot_sizes import SlotSizes
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
 from raftcache.ids import Slot
-
-QUEUED_BYTES_MAX: Final = 64 << 20
-"""The maximum memory of the commands that one MULTI queues. It is as much as one command may have, and enough for
-200,000 SETs of 100 bytes.
-"""
 
 
 class MultiState:
@@ -39,8 +31,10 @@ class MultiState:
         """The namespace of the database that the last queued SELECT will switch to, or "" if none is queued."""
         self.watch_failure: RaftCacheError | None = None
         """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
-        self.sizes = SlotSizes()
-        """The estimated size of the queued commands in each slot."""
+        self.slots: set[Slot] = set()
+        """The slots of the keys of the queued commands."""
+        self._sources: dict[bytes, bytes] = {}
+        """The source of each queued script, which all its calls share."""
         self.divider = ""
         """The name of the first queued command that divides EXEC into phases, such as a SELECT that is not last."""
         self.held_bytes = 0
@@ -64,19 +58,22 @@ class MultiState:
 
     def why_not_atomic(self, *, with_watched: bool) -> str:
         """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can."""
-        slots = self.sizes.slots()
+        slots = self.slots.copy()
         if with_watched and self.watched:
             slots.add(self.watched_slot)
         if len(slots) > 1:
             return CROSSSLOT
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
 
-    def queue(self, call: CommandCall) -> Steps:
-        """Adds a command to the transaction. Raises: `CommandError` beyond `QUEUED_BYTES_MAX`."""
-        size = self.held_bytes + command_memory(call.arguments)
-        if size > QUEUED_BYTES_MAX:
-            raise CommandError(f"ERR the commands of a MULTI may take at most {QUEUED_BYTES_MAX} bytes: split it")
-        self.held_bytes = size
+    def queue(self, call: CommandCall, bytes_max: int) -> Steps:
+        """Adds a command to the transaction. Raises: `BatchTooLarge` if all together take more than `bytes_max`."""
+        arguments = call.arguments
+        call.size = command_memory(arguments)
+        if call.command.needs is RequiredRight.EVAL:
+            call.size -= len(arguments[1]) if arguments[1] in self._sources else 0
+            arguments[1] = self._sources.setdefault(arguments[1], arguments[1])
+        check_call_bytes("has arguments of", self.held_bytes + call.size, bytes_max)
+        self.held_bytes += call.size
         if self.queued and divides_exec(self.queued[-1]):
             self.divider = self.divider or self.queued[-1].command.name
         self.queued.append(call)
@@ -87,7 +84,9 @@ class MultiState:
             self._steps += AT_ONCE_MAX
         if call.command.serve is None:
             self.has_key_commands = True
-            yield from self.sizes.add(call)
+            for key in call.keys[:1] if call.pinned else call.keys:
+                self.slots.add(call.slot_of(key))
+                yield
         return None
 
 

@@ -17,9 +17,13 @@ from itertools import count
 from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LONG_KEY_BYTES, Steps, run_at_once
+from raftcache.gateway.redis.execution.command_table import (
+    STEP_ARGUMENTS_MAX,
+    CommandTable,
+    RedisCommand,
+    RequiredRight,
+)
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
@@ -36,6 +40,8 @@ START_POLL_SECONDS: Final = 0.005
 """How often a waiting command checks whether the change feeds of the databases have started. A feed starts in about one
 round trip.
 """
+LONG_KEY_BYTES: Final = 4 << 10
+"""A longer key is not tracked: a read invalidates it at once."""
 EARLY_INVALIDATIONS_MAX: Final = 1024
 """The most early invalidations in one event-loop iteration (about 2 ms of work).
 
@@ -145,7 +151,7 @@ class Tracker:
         reads_unnamed_keys = command.reads_any_key(arguments)
         for name in command.keys(arguments):
             key = namespace, name
-            if reads_unnamed_keys or not feed.is_live or key_count > CALL_KEYS_MAX or len(name) > LONG_KEY_BYTES:
+            if reads_unnamed_keys or not feed.is_live or key_count > STEP_ARGUMENTS_MAX or len(name) > LONG_KEY_BYTES:
                 tracking.invalidate(key)
                 continue
             tracking.forget_own_value(key)
@@ -185,8 +191,7 @@ class Tracker:
             command = self._commands.find(arguments)
             names = command.keys(arguments) if command.writes else []
             work += len(names) or 1
-            # A tracking writer gets the limit of a commit, which takes longer to apply than its keys take here.
-            if work > (AT_ONCE_MAX if writer is None else CALL_KEYS_MAX):
+            if work > (AT_ONCE_MAX if writer is None else STEP_ARGUMENTS_MAX):
                 if writer is not None:
                     self._invalidate_all(writer)
                 return

@@ -16,27 +16,18 @@ from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
 from raftcache.statemachine.tables.write_set import WriteSet
 
-_FREED_PAGE_BYTES: Final = 8
-"""The bytes that the number of each freed page counts for in a request's size. This is enough for numbers of up to 32
-bits; a larger one is encoded in 9 bytes.
-"""
-_SPLICED_PAGE_BYTES: Final = 15
-"""The most bytes that a changed page takes in an encoded request, beyond its byte edits."""
+_FREED_PAGE_BYTES: Final = 9
+"""The most bytes that the number of a freed page takes in an encoded request."""
 
 
 @dataclass(slots=True)
 class PutCollection(KeyOperation):
-    """An operation that stores a new version of a collection under `key`: its root, and *splices* (byte edits) for the
-    pages that have changed.
-
-    The splices apply only to the version that they were computed from. So the operation must be inside an
-    `OptimisticCommit`, which must check that the key that was read is unchanged. Result: a `WriteResult`.
+    """An operation that stores the root of a new version of a collection under `key`. It must be inside the
+    `OptimisticCommit` that changes the collection's pages. Result: a `WriteResult`.
     """
 
     key: bytes
     root: bytes
-    spliced: list[tuple[int, bytes]] = field(default_factory=list)
-    """The `(page number, encoded splices)` of each new or changed page; see `model/splices.py`."""
     freed: list[int] = field(default_factory=list)
     """The ascending numbers of the stored pages that the collection no longer uses."""
     ttl_ms: int = 0
@@ -52,24 +43,17 @@ class PutCollection(KeyOperation):
         return self.check_key(limits, internal=internal)
 
     def step_records(self) -> int:
-        return 1 + len(self.spliced) + len(self.freed)
+        return 1 + min(len(self.freed), DELETED_AT_ONCE_MAX)
 
     def lookups(self, table: KeyTable) -> list[bytes]:
         prefix = page_prefix(slot_in(self.namespace, self.key), id_of_root(self.root))
-        numbers = [number for number, _ in self.spliced] + self.freed[:DELETED_AT_ONCE_MAX]
-        pages = [page_record_key(prefix, number) for number in numbers]
+        pages = [page_record_key(prefix, number) for number in self.freed[:DELETED_AT_ONCE_MAX]]
         return record_keys_of([self.key], self.namespace) + record_keys_of(pages, PAGES)
 
     def request_bytes(self) -> int:
-        size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)
-        if self.freed and max(self.freed) >> 32:
-            size += len(self.freed)
-        for _, splices in self.spliced:
-            size += _SPLICED_PAGE_BYTES + len(splices)
-        return size
+        return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Raises: `InvalidRequest` if the pages are too large for one command, or the splices do not fit them."""
         lifetime = state.lifetime(self.ttl_ms, self.ttl_kind, state.get(self.key))
-        state.put_collection(self.key, self.root, lifetime, self.spliced, self.freed)
+        state.put_collection(self.key, self.root, lifetime, self.freed)
         return WriteResult(state.revision)

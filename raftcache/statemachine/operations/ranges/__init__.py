@@ -3,5 +3,4 @@
 - `scan`: reads a page of a key range.
 - `keyspace`: counts the keys of a namespace, lists them in slot order, or picks a random one.
 - `delete_many`: deletes a list of keys, as one step of a range delete.
-- `delete_keys`: deletes a long list of keys from a pinned namespace atomically.
 """

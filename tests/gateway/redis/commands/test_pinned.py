@@ -10,7 +10,6 @@ from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.commands import key_listing
-from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
@@ -160,13 +159,12 @@ def test_a_pipeline_waits_once_for_a_database_that_cannot_be_created() -> None:
 
 
 @pytest.mark.long
-def test_the_largest_batches_of_a_cache_are_atomic(wire: Wire) -> None:
-    """These are Django's `set_many`, `get_many` and `delete_many`. One more key is refused."""
-    keys = [b":1:page:%d" % number for number in range(CALL_KEYS_MAX)]
+def test_large_batches_of_a_cache_are_atomic(wire: Wire) -> None:
+    """These are Django's `set_many`, `get_many` and `delete_many`."""
+    keys = [b":1:page:%d" % number for number in range(20_000)]
     pairs = [word for key in keys for word in (key, bytes(200))]
     replies = wire.pipeline("MULTI", [b"MSET", *pairs], *[[b"EXPIRE", key, b"300"] for key in keys], "EXEC")[-1]
     assert ([b"OK", *[1] * len(keys)], pairs[1::2]) == (replies, wire.call([b"MGET", *keys]))
-    assert f"at most {CALL_KEYS_MAX} keys" in wire.call([b"MGET", b"more", *keys])
     assert len(keys) == wire.call([b"DEL", *keys])
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX
 from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
@@ -180,12 +180,6 @@ def test_the_time_of_day_is_the_leaders() -> None:
     assert [b"v", 1_800_000_000, b"old"] == wire.pipeline("GET k", "EXPIRETIME k", "HGET h f")
     now = script("return redis.call('time')[1]", "k", command="EVAL_RO")
     assert servers.connect(servers.nodes.lead()).call(now) == wire.call(now)
-
-
-def test_a_long_read_has_the_same_limits_at_every_node() -> None:
-    """Otherwise it would begin to fail when its node's replica falls behind."""
-    _, _, wire = at_follower(limits=LimitsSection(transaction_bytes_max=4000))
-    assert "limits.transaction_bytes_max" in wire.call(f"HMGET h {FIELDS}")
 
 
 def test_clients_that_share_a_view_keep_their_protocols() -> None:

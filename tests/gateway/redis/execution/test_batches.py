@@ -193,11 +193,11 @@ def test_calls_that_fit_the_limits_alone_succeed_together() -> None:
 
 def test_a_key_that_an_earlier_call_has_read_counts_against_the_limits_of_a_later_one() -> None:
     """So a call is refused in a batch exactly if it is refused alone."""
-    servers = RedisServers(limits=LimitsSection(batch_reply_bytes_max=100_000))
+    servers = RedisServers(limits=LimitsSection(redis_call_bytes_max=100_000))
     servers.connect().pipeline([b"SET", b"{t}a", bytes(60_000)], [b"SET", b"{t}b", bytes(60_000)], INCR)
     source = "for _, key in ipairs(KEYS) do redis.call('strlen', key) end return 1"
     alone, refused = servers.together([script(source, "{t}a")], [script(source, "{t}a", "{t}b")])
-    assert (1, True) == (alone, "limits.batch_reply_bytes_max" in refused)
+    assert (1, True) == (alone, "limits.redis_call_bytes_max" in refused)
 
 
 @pytest.mark.slow

@@ -11,12 +11,16 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.execution import limits
 from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
-from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.parser import RespParser
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire, Words
 
 PAGE = bytes(10_000)
-SMALL = LimitsSection(transaction_bytes_max=50_000, batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000)
+SMALL = LimitsSection(
+    transaction_bytes_max=50_000,
+    redis_call_bytes_max=50_000,
+    batch_reply_bytes_max=100_000,
+    in_flight_bytes_max=200_000,
+)
 PAUSING = replace(LONG_DEADLINE, turn_us=0)
 """The Redis server pauses after every step."""
 
@@ -58,13 +62,13 @@ def test_the_replies_of_one_slot_are_limited_together() -> None:
 @pytest.mark.slow
 def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     """It has no effect, and it is sent to a leader only once."""
-    servers, calls = RedisServers(), []
+    servers, calls = RedisServers(limits=LimitsSection(redis_call_work_max=1000)), []
     wire = servers.connect()
-    wire.call([b"GETSET", b"bitmap", bytes(1 << 20)])
-    servers.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(calls.append(call))
-    reply = wire.pipeline("MULTI", *["SETRANGE bitmap 0 x"] * 1100, "EXEC")[-1]
-    assert (True, 1) == (reply.startswith("ERR the commands on one slot process more"), len(calls))
-    assert b"\0" == wire.call("GETRANGE bitmap 0 0")
+    wire.call([b"GETSET", b"bitmap", PAGE])
+    servers.nodes.hold_calls = lambda call: b"APPEND" in call.payload and bool(calls.append(call))
+    reply = wire.pipeline("MULTI", *["APPEND bitmap x"] * 1000, "EXEC")[-1]
+    assert (True, 1) == ("limits.redis_call_work_max" in reply, len(calls))
+    assert len(PAGE) == wire.call("STRLEN bitmap")
 
 
 def test_a_call_that_runs_again_is_charged_once() -> None:
@@ -84,14 +88,16 @@ def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
     assert [b"OK"] * 10 == small_limits().pipeline("MULTI", *renames, "EXEC")[-1]
 
 
-@pytest.mark.slow
-def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
-    """The keys of another slot are not written either."""
-    wire = RedisServers().connect()
-    assert f"may have at most {STEP_ARGUMENTS_MAX} arguments" in wire.call("CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX)
-    pairs = " ".join(f"{{t}}{number} 1" for number in range(CALL_KEYS_MAX + 1))
-    assert f"may use at most {CALL_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
-    assert 0 == wire.call("DBSIZE")
+def test_too_many_arguments_are_refused_without_effect() -> None:
+    """The error names the setting. The keys of other slots are not written either."""
+    wire = small_limits("sharded")
+    assert f"may have at most {STEP_ARGUMENTS_MAX} arguments" in RedisServers().connect().call(
+        "CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX
+    )
+    replies = wire.pipeline("MULTI", *[[b"SET", b"%d" % number, PAGE] for number in range(5)], "EXEC")
+    assert ("limits.redis_call_bytes_max" in replies[-2], replies[-1][:9]) == (True, "EXECABORT")
+    assert 1 == wire.call("DBSIZE")
+    assert "limits.redis_call_bytes_max" in wire.call([b"MSET", *[b"k", PAGE] * 5])
 
 
 def test_a_reply_over_several_slots_is_limited() -> None:
@@ -176,12 +182,12 @@ def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
     """`keyword` cuts an argument first. Beside it, only the names in the table of commands are converted."""
     sources = sorted(Path(limits.__file__).parents[1].rglob("*.py"))
     converted = {found for path in sources for found in re.findall(r"([\w.\[\]:]+)\.upper\(\)", path.read_text())}
-    assert {"argument[:128]", "command.name", "self.name", "self._name"} == converted
+    assert {"argument[:128]", "command.name", "self.name"} == converted
 
 
 def test_a_large_argument_is_copied_once() -> None:
     """Each copy of 20 MiB holds the event loop for 20 ms or more."""
-    parser, size, read = RespParser(), 4 << 20, bytes(1 << 16)
+    parser, size, read = RespParser(64 << 20), 4 << 20, bytes(1 << 16)
     for data in (b"*1\r\n$%d\r\n" % size, *[read] * (size // len(read)), b"\r", b"\n"):
         parser.feed(data)
     tracemalloc.start()

@@ -4,19 +4,20 @@ leaders cut off, in simulated time. The checker of the fault suite judges what t
 
 import random
 from collections.abc import Callable, Generator
+from dataclasses import replace
 from itertools import count
 
 import pytest
 
 from faults.checkers.linearizability.objects import check_list
 from faults.history import Json, Op, Status
-from raftcache.config.settings import RedisSection
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.statemachine.applier import EntryApplier
-from raftcache.statemachine.operations import CheckUnchanged
+from raftcache.statemachine.operations import CheckUnchanged, OptimisticCommit
 from tests.framework.gateway.redis_servers import RedisServers, Words
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 
@@ -133,18 +134,18 @@ def test_batches_are_linearizable_and_count_once(seed: int) -> None:
 
 def reads_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     """The commit has no conditions."""
-    patch.setattr(BatchView, "seen", lambda self: [])
+    evaluate = OptimisticCommit.evaluate
+    patch.setattr(OptimisticCommit, "evaluate", lambda self, state: evaluate(replace(self, seen=[]), state))
 
 
 def unchanged_batch_takes_no_read_index(patch: pytest.MonkeyPatch) -> None:
     """A batch that has changed nothing responds at once."""
 
-    def final_operation(self: CallBatch, view: BatchView) -> object:
-        operation = original(self, view)
-        return None if isinstance(operation, CheckUnchanged) else operation
+    def final_operations(self: CallBatch, view: BatchView, limits: LimitsSection) -> object:
+        return (each for each in original(self, view, limits) if not isinstance(each, CheckUnchanged))
 
-    original = CallBatch.final_operation
-    patch.setattr(CallBatch, "final_operation", final_operation)
+    original = CallBatch.final_operations
+    patch.setattr(CallBatch, "final_operations", final_operations)
 
 
 def only_the_first_stamp_is_kept(patch: pytest.MonkeyPatch) -> None:

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
-from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
-from raftcache.gateway.redis.execution.pacing import LONG_KEY_BYTES, run_at_once
+from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
+from raftcache.gateway.redis.execution.pacing import run_at_once
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
+from raftcache.gateway.redis.tracking.tracker import LONG_KEY_BYTES
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import Comparison
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire
@@ -229,5 +230,5 @@ def test_huge_reads_are_invalidated_instead_of_tracked() -> None:
     reader.call("GET k")
     huge.call([b"GET", long_key])
     assert [[], [long_key]] == [reader.take(), huge.take(0)]
-    huge.call("EXISTS a b" + " c" * CALL_KEYS_MAX)
+    huge.call("EXISTS a b" + " c" * STEP_ARGUMENTS_MAX)
     assert ([], {b"a", b"b", b"c"}) == (reader.take(), set(huge.take(0)))

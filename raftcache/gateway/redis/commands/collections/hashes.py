@@ -170,14 +170,14 @@ def _hscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> 
 _ADDS: Final = "write denyoom fast"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("hset", _ADDS, KEY + VALUES.at_least(2) + NAME, _hset, bulk=True),
-    RedisCommand("hmset", _ADDS, KEY + VALUES.at_least(2) + NAME, _hmset, bulk=True, access="w"),
+    RedisCommand("hset", _ADDS, KEY + VALUES.at_least(2) + NAME, _hset),
+    RedisCommand("hmset", _ADDS, KEY + VALUES.at_least(2) + NAME, _hmset, access="w"),
     RedisCommand("hsetnx", _ADDS, KEY + VALUE + VALUE, _hsetnx),
-    RedisCommand("hdel", "write fast", KEY + STRINGS, _hdel, bulk=True),
+    RedisCommand("hdel", "write fast", KEY + STRINGS, _hdel),
     RedisCommand("hincrby", _ADDS, KEY + VALUE + INTEGER, _hincrby),
     RedisCommand("hincrbyfloat", _ADDS, KEY + VALUE + one(parse_decimal), _hincrbyfloat),
     RedisCommand("hget", "readonly fast", KEY + STRING, _hget),
-    RedisCommand("hmget", "readonly fast", KEY + STRINGS, _hmget, bulk=True),
+    RedisCommand("hmget", "readonly fast", KEY + STRINGS, _hmget),
     RedisCommand("hexists", "readonly fast", KEY + STRING, _hexists),
     RedisCommand("hstrlen", "readonly fast", KEY + STRING, _hstrlen),
     RedisCommand("hlen", "readonly fast", KEY, _hlen),

@@ -327,10 +327,10 @@ _ADDS: Final = "write denyoom fast"
 _BLOCKING_MOVE: Final = "write denyoom blocking"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("lpush", _ADDS, KEY + VALUES + _LEFT, _push, bulk=True, access="w"),
-    RedisCommand("rpush", _ADDS, KEY + VALUES + _RIGHT, _push, bulk=True, access="w"),
-    RedisCommand("lpushx", _ADDS, KEY + VALUES + _LEFT, _pushx, bulk=True, access="w"),
-    RedisCommand("rpushx", _ADDS, KEY + VALUES + _RIGHT, _pushx, bulk=True, access="w"),
+    RedisCommand("lpush", _ADDS, KEY + VALUES + _LEFT, _push, access="w"),
+    RedisCommand("rpush", _ADDS, KEY + VALUES + _RIGHT, _push, access="w"),
+    RedisCommand("lpushx", _ADDS, KEY + VALUES + _LEFT, _pushx, access="w"),
+    RedisCommand("rpushx", _ADDS, KEY + VALUES + _RIGHT, _pushx, access="w"),
     RedisCommand("lpop", "write fast", KEY + _COUNT + _LEFT, _pop),
     RedisCommand("rpop", "write fast", KEY + _COUNT + _RIGHT, _pop),
     RedisCommand("lmpop", "write movablekeys", MPOP_KEYS + _END + MPOP_COUNT, _mpop),

@@ -65,7 +65,7 @@ class _MeteredMemory(BlockMemory):
         """Counts `size` more bytes as held, or fewer if it is negative. Raises: `BatchTooLarge`, `Overloaded`."""
         if size > self._meter.read_bytes_left():
             raise BatchTooLarge(
-                "combining these sets takes more memory than limits.batch_reply_bytes_max allows: read them with SSCAN"
+                "combining these sets takes more memory than limits.redis_call_bytes_max allows: read them with SSCAN"
             )
         self._meter.count_read(size)
         self.held_bytes += size
@@ -285,12 +285,12 @@ _COUNTED_KEYS: Final = counted_keys(
 _STORES: Final = "write denyoom"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("sadd", "write denyoom fast", KEY + VALUES, _sadd, bulk=True),
-    RedisCommand("srem", "write fast", KEY + STRINGS, _srem, bulk=True),
+    RedisCommand("sadd", "write denyoom fast", KEY + VALUES, _sadd),
+    RedisCommand("srem", "write fast", KEY + STRINGS, _srem),
     RedisCommand("spop", "write fast", KEY + optional(parse_pop_count), _spop),
     RedisCommand("scard", "readonly fast", KEY, _scard),
     RedisCommand("sismember", "readonly fast", KEY + STRING, _sismember),
-    RedisCommand("smismember", "readonly fast", KEY + STRINGS, _smismember, bulk=True),
+    RedisCommand("smismember", "readonly fast", KEY + STRINGS, _smismember),
     RedisCommand("smembers", "readonly", KEY, _smembers),
     RedisCommand("srandmember", "readonly", KEY + optional(parse_negatable), _srandmember),
     RedisCommand("sscan", "readonly", KEY + CURSOR + OPTIONS, _sscan),

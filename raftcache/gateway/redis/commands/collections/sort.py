@@ -179,7 +179,7 @@ def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, 
                 weight = _weight_of(view, element, options)
                 size = ELEMENT_OVERHEAD_BYTES + len(element) + (len(weight) if isinstance(weight, bytes) else 0)
                 if size > view.meter.read_bytes_left():
-                    raise BatchTooLarge("sorting this key takes more memory than limits.batch_reply_bytes_max allows")
+                    raise BatchTooLarge("sorting this key takes more memory than limits.redis_call_bytes_max allows")
                 view.meter.count_read(size)
                 view.meter.count_scan(LOOKUP_COST_BYTES + size)
                 held_bytes += size

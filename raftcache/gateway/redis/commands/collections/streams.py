@@ -283,7 +283,7 @@ def _xinfo_groups(view: SlotView, key: bytes) -> object:
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("xadd", "write denyoom fast", KEY + OPTIONS.at_least(3), _xadd, check=check_entry, access="w"),
     RedisCommand("xtrim", "write", KEY + OPTIONS.at_least(2), _xtrim),
-    RedisCommand("xdel", "write fast", KEY + STRINGS, _xdel, bulk=True),
+    RedisCommand("xdel", "write fast", KEY + STRINGS, _xdel),
     RedisCommand("xsetid", "write denyoom fast", KEY + one(parse_id) + OPTIONS, _xsetid),
     RedisCommand("xlen", "readonly fast", KEY, _xlen),
     RedisCommand("xrange", "readonly", KEY + STRING + STRING + OPTIONS + fixed(reverse=False), _xrange),

@@ -85,10 +85,10 @@ def test_patterns_need_the_right_to_read_every_key() -> None:
 
 def test_a_key_beyond_the_memory_is_not_sorted() -> None:
     """The refusal names the limit and stores nothing. Memory that an earlier SORT has used is free again."""
-    servers = RedisServers(1, kind="pinned", limits=LimitsSection(batch_reply_bytes_max=50_000))
+    servers = RedisServers(1, kind="pinned", limits=LimitsSection(redis_call_bytes_max=50_000))
     wire = servers.connect(servers.nodes[1])
     wire.call("RPUSH l" + " 2 1" * 100)
     assert [[b"1"]] * 3 == wire.pipeline("MULTI", *["SORT l LIMIT 0 1"] * 3, "EXEC")[-1]
     wire.call("RPUSH l" + " 2 1" * 100)
-    assert "limits.batch_reply_bytes_max" in wire.call("SORT l STORE out")
+    assert "limits.redis_call_bytes_max" in wire.call("SORT l STORE out")
     assert [0, [b"2"]] == wire.pipeline("EXISTS out", "SORT l BY nosort LIMIT 0 1")

@@ -137,8 +137,6 @@ def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyP
     servers.nodes[1].disk_free = servers.nodes[1].settings.storage.disk_free_bytes_min - 1
     servers.nodes.tick(3)
     assert wire.call("ZADD z 1 new").startswith("OOM")
-    monkeypatch.setattr(limits, "CALL_PAGES_MAX", 60)
-    assert "remove fewer elements at a time" in wire.call("ZREMRANGEBYRANK z 0 199")
     assert 394 == wire.call("ZREMRANGEBYSCORE z (2 396")
     assert [b"0", b"1", b"2", b"397", b"398", b"399"] == wire.call("ZRANGE z 0 -1")
     assert 900 < wire.call("TTL z") <= 1000
@@ -148,17 +146,16 @@ def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyP
 
 
 def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Too much memory, too large a result to store and too much work each get a final error that says which it is."""
+    """Too much memory and too much work each get a final error that says which it is."""
     kv_limits = LimitsSection(value_bytes_max=10_000, transaction_bytes_max=20_000)
-    servers = RedisServers(1, limits=replace(kv_limits, batch_reply_bytes_max=200_000), kind="pinned")
+    servers = RedisServers(1, limits=replace(kv_limits, redis_call_bytes_max=200_000), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for at, key in enumerate([b"a", b"b", b"c", b"d"]):
         assert 300 == fill(wire, key, 300, 300 * at)
-    assert "limits.batch_reply_bytes_max" in wire.call("ZUNION 4 a b c d")
-    assert "limits.transaction_bytes_max" in wire.call("ZUNIONSTORE a 3 a b c")
+    assert "limits.redis_call_bytes_max" in wire.call("ZUNION 4 a b c d")
     assert [300] * 5 == wire.pipeline("MULTI", *["ZINTERCARD 2 a a"] * 5, "EXEC")[-1], "memory is released"
-    monkeypatch.setattr(algebra, "READ_COST_BYTES", limits.WORK_BYTES_MAX // 500)
-    assert wire.call("ZUNIONSTORE a 2 a b").startswith("ERR ZUNIONSTORE would read too many members")
+    monkeypatch.setattr(algebra, "READ_COST_BYTES", kv_limits.redis_call_work_max * limits.WORK_UNIT_BYTES // 500)
+    assert "limits.redis_call_work_max" in wire.call("ZUNIONSTORE a 2 a b")
     assert 300 == wire.call("ZCARD a")
 
 

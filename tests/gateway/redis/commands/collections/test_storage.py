@@ -166,14 +166,14 @@ def test_a_full_quota_refuses_growth_and_allows_removal() -> None:
 
 
 def test_limits_refuse_a_command_whole() -> None:
-    """An element beyond the value limit, or more bytes than one commit holds, get an error and change nothing."""
-    limits = LimitsSection(value_bytes_max=10_000, transaction_bytes_max=50_000)
+    """An element beyond the value limit, or more bytes than one call may change, get an error and change nothing."""
+    limits = LimitsSection(value_bytes_max=10_000, redis_call_bytes_max=50_000)
     servers = RedisServers(1, limits=limits, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for key in range(7):
         assert 1 == wire.call([b"HSET", b"h", b"%d" % key, bytes(10_000)])
     assert "limits.value_bytes_max" in wire.call([b"HSET", b"h", b"small", b"1", b"large", bytes(10_001)])
-    assert "limits.transaction_bytes_max" in wire.call("COPY h copy")
+    assert "limits.redis_call_bytes_max" in wire.call("COPY h copy")
     assert [7, 0] == wire.pipeline("HLEN h", "EXISTS copy")
     check_pages_of(servers)
 

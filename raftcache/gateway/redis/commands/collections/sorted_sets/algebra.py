@@ -13,7 +13,6 @@ from enum import Enum
 from itertools import islice
 from typing import Final
 
-from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
@@ -141,7 +140,7 @@ class _SortedSetCombination:
         scores: Scores = {}
         for each in self._inputs if self._operator is _SetOperator.UNION else self._inputs[:1]:
             if length := each.members.length():
-                self._count_work(READ_COST_BYTES * length)
+                self._view.meter.count_scan(READ_COST_BYTES * length)
                 for names, values in each.members.chunks():
                     self._add(scores, each, names, values)
                     yield
@@ -153,7 +152,7 @@ class _SortedSetCombination:
         scores: Scores = {}
         left = first.members.length()
         for names, values in first.members.chunks():
-            self._count_work(READ_COST_BYTES * len(names))
+            self._view.meter.count_scan(READ_COST_BYTES * len(names))
             self._add(scores, first, names, values)
             left -= len(names)
             yield
@@ -203,26 +202,16 @@ class _SortedSetCombination:
         caller may remove those members from `scores` while it iterates.
         """
         if READ_COST_BYTES * other.length() <= LOOKUP_COST_BYTES * len(scores):
-            self._count_work(READ_COST_BYTES * other.length())
+            self._view.meter.count_scan(READ_COST_BYTES * other.length())
             for names, values in other.chunks():
                 yield [(name, values[at]) for at, name in enumerate(names) if name in scores]
             return
-        self._count_work(LOOKUP_COST_BYTES * len(scores) + self._held_bytes)
+        self._view.meter.count_scan(LOOKUP_COST_BYTES * len(scores) + self._held_bytes)
         names = list(scores)
         for at in range(0, len(names), ELEMENTS_PER_STEP):
             other.preload(names, at)
             asked = names[at : at + ELEMENTS_PER_STEP]
             yield [(name, value) for name in asked if (value := other.get(name)) is not None]
-
-    def _count_work(self, size: int) -> None:
-        """Counts work that takes as long as processing `size` bytes. Raises: `BatchTooLarge` if that is too much."""
-        try:
-            self._view.meter.count_scan(size)
-        except BatchTooLarge:
-            raise BatchTooLarge(
-                f"{self._name.upper()} would read too many members for one command, script or transaction: combine fewer "
-                "or smaller sets. Nothing was changed"
-            ) from None
 
 
 def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> Steps:

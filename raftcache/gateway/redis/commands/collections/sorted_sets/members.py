@@ -182,12 +182,12 @@ def _score_text(encoded: bytes) -> bytes:
 _WITH_SCORE: Final = optional(lambda argument: parse_keyword(argument, {b"WITHSCORE": True}), arity_error=True)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("zadd", "write denyoom fast", KEY + OPTIONS.at_least(2).checked(check_value), _zadd, bulk=True),
+    RedisCommand("zadd", "write denyoom fast", KEY + OPTIONS.at_least(2).checked(check_value), _zadd),
     RedisCommand("zincrby", "write denyoom fast", KEY + STRING + VALUE, _zincrby),
-    RedisCommand("zrem", "write fast", KEY + STRINGS, _zrem, bulk=True),
+    RedisCommand("zrem", "write fast", KEY + STRINGS, _zrem),
     RedisCommand("zcard", "readonly fast", KEY, _zcard),
     RedisCommand("zscore", "readonly fast", KEY + STRING, _zscore),
-    RedisCommand("zmscore", "readonly fast", KEY + STRINGS, _zmscore, bulk=True),
+    RedisCommand("zmscore", "readonly fast", KEY + STRINGS, _zmscore),
     RedisCommand("zrank", "readonly fast", KEY + STRING + _WITH_SCORE + fixed(reverse=False), _zrank),
     RedisCommand("zrevrank", "readonly fast", KEY + STRING + _WITH_SCORE + fixed(reverse=True), _zrank),
     RedisCommand("zrandmember", "readonly", KEY + OPTIONS, _zrandmember),

@@ -1,28 +1,37 @@
-"""Long scripts travel to the leader by their hash, and run once whatever the leader has cached."""
+"""Large calls travel to the leader in pieces, and long scripts by their hash. They run once whatever is lost."""
 
 import pytest
 
-from raftcache.gateway.redis.dispatch import script_transfer
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.dispatch import call_transfer
+from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL
 from raftcache.gateway.redis.state.script_cache import sha1_hex
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, script
+from tests.framework.nodes.cluster import RecordedRpc
 from tests.simulation.zoo import broken
 
-LONG = script(COUNT + " --" + "x" * script_transfer.SHORT_BYTES_MAX, "n")
+LONG = script(COUNT + " --" + "x" * call_transfer.SHORT_BYTES_MAX, "n")
 NAME = sha1_hex(LONG[1]).decode()
 
 
 def sources_sent(servers: RedisServers) -> list[int]:
-    """Returns how often each further leader call has carried the source."""
+    """Returns for each further leader call how often the leader has fetched its commands. None carries the source."""
     counts = []
-    servers.nodes.hold_calls = lambda call: (
-        call.kind == LEADER_CALL.number and counts.append(call.payload.count(LONG[1]))
-    )
+
+    def count(call: RecordedRpc) -> bool:
+        assert LONG[1] not in call.payload
+        if call.kind == LEADER_CALL.number:
+            counts.append(0)
+        elif call.kind == FETCH_COMMANDS.number:
+            counts[-1] += 1
+        return False
+
+    servers.nodes.hold_calls = count
     return counts
 
 
 def evict(servers: RedisServers) -> None:
-    servers.by_node[servers.nodes.lead()].dispatcher.scripts.cache.flush(0)
+    servers.by_node[servers.nodes.lead()].dispatcher.calls.scripts.flush(0)
 
 
 def test_each_leader_gets_a_source_once() -> None:
@@ -42,7 +51,7 @@ def test_a_leader_that_has_lost_a_source_gets_it_again() -> None:
     wire.call(LONG)
     evict(servers)
     assert [2, 3] == wire.pipeline("MULTI", "INCR n", LONG, "EXEC")[-1]
-    assert (4, [1, 0, 1, 0]) == (wire.call(LONG), sent)
+    assert (4, [1, 1, 0]) == (wire.call(LONG), sent)
 
 
 @pytest.mark.interpreted
@@ -60,7 +69,7 @@ def test_a_retry_that_lacks_its_source_counts_once() -> None:
     wire.send(LONG)
     servers.nodes.run()
     evict(servers)
-    assert ([1], [1, 0, 1], b"1") == (wire.replies(1), sent.copy(), wire.call("GET n"))
+    assert ([1], [1, 1], b"1") == (wire.replies(1), sent.copy(), wire.call("GET n"))
 
 
 @pytest.mark.parametrize("at_leader", [False, True])
@@ -83,18 +92,35 @@ def test_each_user_sends_its_own_source() -> None:
     assert (2, 3, [1, 1, 0]) == (bob.call(LONG), ada.call(LONG), sent)
 
 
-@pytest.mark.interpreted
-def test_the_memory_of_sent_scripts_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A forgotten script is sent again."""
-    monkeypatch.setattr(script_transfer, "SENT_MAX", 1)
-    servers = RedisServers()
-    wire, sent = servers.connect(), sources_sent(servers)
-    other = script(COUNT + " " * 1000, "n")
-    assert ([1, 2, 3], [1, 0, 1]) == ([wire.call(each) for each in (LONG, other, LONG)], sent)
-
-
 def test_a_long_key_is_not_taken_for_a_script() -> None:
     """It would displace scripts from the leader's cache."""
     servers = RedisServers()
-    wire, sent = servers.connect(), sources_sent(servers)
-    assert ([1, 2], [1, 1]) == ([wire.call([b"RPUSH", LONG[1], b"x"]) for _ in range(2)], sent)
+    assert 1 == servers.connect().call([b"RPUSH", LONG[1], b"x"])
+    assert [0] == servers.connect(servers.nodes.lead()).call(f"SCRIPT EXISTS {NAME}")
+
+
+@pytest.mark.parametrize("at_leader", [False, True])
+def test_a_transaction_pays_for_a_source_once(at_leader: bool) -> None:
+    """The sources of all its EVALSHAs together would be ten times the limit."""
+    servers = RedisServers(limits=LimitsSection(redis_call_bytes_max=30_000, step_records=4))
+    wire = servers.connect(servers.nodes.lead() if at_leader else None)
+    name = wire.call([b"SCRIPT", b"LOAD", LONG[1] + b" " * 10_000]).decode()
+    if not at_leader:
+        evict(servers)
+    assert list(range(1, 31)) == wire.pipeline("MULTI", *[f"EVALSHA {name} 1 n"] * 30, "EXEC")[-1]
+
+
+@pytest.mark.parametrize("lost", range(1, 4))
+def test_a_large_call_whose_piece_is_lost_runs_once(lost: int) -> None:
+    """Its commands arrive whole and in order, although the pieces end in the middle of them."""
+    servers, fetches = RedisServers(limits=LimitsSection(step_records=1)), []
+    wire, elements = servers.connect(), [b"%d" % number for number in range(30)]
+
+    def is_lost(call: RecordedRpc) -> bool:
+        fetches.extend([call] * (call.kind == FETCH_COMMANDS.number))
+        return call.kind == FETCH_COMMANDS.number and len(fetches) == lost
+
+    servers.nodes.lose_answers = is_lost
+    pushes = [[b"RPUSH", b"list", *elements[:20]], [b"RPUSH", b"list", *elements[20:]]]
+    assert [20, 30] == wire.pipeline("MULTI", *pushes, "EXEC")[-1]
+    assert (elements, True) == (wire.call("LRANGE list 0 -1"), len(fetches) > lost + 2)
