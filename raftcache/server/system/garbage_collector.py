@@ -5,14 +5,16 @@ objects only after the number of objects has grown a lot, which may never happen
 """
 
 import gc
+import sys
 from collections.abc import Callable
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 from raftcache.server.system.memory import MemoryMonitor, trim_heap
 
-THRESHOLDS = (10_000, 5, 400)
+THRESHOLDS = (10_000, 5, 1 << 30)
 """With the defaults (700, 10, 10) the collector takes up to a tenth of a busy node's CPU time, in pauses of 10 to 30 ms.
-With these, a collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms.
+With these, a collection of the middle generation visits up to 10,000 * 5 objects, which takes 35 ms. Python starts no
+full one, because it would do so just when a large call holds millions of objects.
 """
 INTERVAL_NS_MIN = 10 * NS_PER_SECOND
 INTERVAL_FACTOR = 1000
@@ -20,6 +22,11 @@ INTERVAL_FACTOR = 1000
 LONG_COLLECTION_NS = 25 * NS_PER_MS
 """Longer collections are rarer still, unless memory is short: one of 35 ms is repeated after 70 s, and one of 300 ms
 after an hour. They block the event loop for about a microsecond per object.
+"""
+SURGE_BLOCKS = 200_000
+SETTLED_BLOCKS_PER_SECOND = 2_000
+"""A collection waits while the process has `SURGE_BLOCKS` more blocks of memory than usual, as during a large call. Blocks
+that stay become usual at this rate.
 """
 
 
@@ -31,6 +38,7 @@ class GarbageCollector:
         self._clock = clock
         self._cpu_ns = cpu_ns
         self._collected_at_ns, self._cost_ns = clock.monotonic_ns(), 0
+        self._usual_blocks, self._counted_at_ns = sys.maxsize, clock.monotonic_ns()
 
     def start(self, open_replicas: Callable[[], None]) -> None:
         """Exempts the present objects from all collections, but not the replicas, which may be replaced."""
@@ -42,9 +50,16 @@ class GarbageCollector:
     def maybe_collect(self) -> None:
         """Runs a full collection if one is due, and returns the free memory to the kernel."""
         now_ns, factor = self._clock.monotonic_ns(), INTERVAL_FACTOR
+        if now_ns - self._counted_at_ns < INTERVAL_NS_MIN:
+            return
+        blocks = sys.getallocatedblocks()
+        settled = SETTLED_BLOCKS_PER_SECOND * (now_ns - self._counted_at_ns) // NS_PER_SECOND
+        self._usual_blocks, self._counted_at_ns = min(blocks, self._usual_blocks + settled), now_ns
         if not self._memory.is_short():
+            if blocks > self._usual_blocks + SURGE_BLOCKS:
+                return
             factor *= 1 + self._cost_ns // LONG_COLLECTION_NS
-        if now_ns - self._collected_at_ns >= max(INTERVAL_NS_MIN, factor * self._cost_ns):
+        if now_ns - self._collected_at_ns >= factor * self._cost_ns:
             began_ns = self._cpu_ns()
             gc.collect()
             trim_heap()

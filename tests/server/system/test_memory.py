@@ -127,3 +127,18 @@ def test_garbage_is_collected_as_often_as_its_cost_allows(
             collector.maybe_collect()
             collected += [second] * (collect.call_count - len(collected))
     assert (seconds, len(seconds)) == (collected, libc().malloc_trim.call_count)
+
+
+@pytest.mark.parametrize(("surge_seconds", "second_at"), [(30, 40), (999, 210)])
+def test_no_garbage_is_collected_during_a_large_call(tmp_path: Path, surge_seconds: int, second_at: int) -> None:
+    """The collection would visit all its objects in one turn. Objects that stay hold it up only for a while."""
+    clock, second = ManualClock(), 0
+    memory = MemoryMonitor(300 * MIB, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    collector = GarbageCollector(memory, clock, lambda: 0)
+    blocks = patch("sys.getallocatedblocks", lambda: 600_000 * (10 < second <= surge_seconds))
+    with blocks, patch("gc.collect") as collect, patch("ctypes.CDLL"):
+        while collect.call_count < 2:
+            second += 1
+            clock.advance_ns(NS_PER_SECOND)
+            collector.maybe_collect()
+    assert second_at == second
