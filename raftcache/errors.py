@@ -458,6 +458,12 @@ class NotCached(Overloaded):
     case = "NOT_CACHED"
 
 
+class MemoryShort(Overloaded):
+    """Other calls hold the memory that this one needs. A Redis command waits for it, and runs again."""
+
+    case = "MEMORY_SHORT"
+
+
 class Contended(Overloaded):
     """The leader has given up on Redis commands because other clients kept changing their keys."""
 

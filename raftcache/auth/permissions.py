@@ -101,6 +101,7 @@ class Permissions:
         self.user_id = user_id
         self.rights = rights
         """The grants and privileges of all the user's roles together."""
+        self.is_admin: bool = Privilege.ADMIN in rights.privileges
         self.subscribable: PrefixSet = _channels(rights, Access.READ) if like is None else like.subscribable
         """The pub/sub channels to which the user may subscribe."""
         self.publishable: PrefixSet = _channels(rights, Access.WRITE) if like is None else like.publishable

@@ -12,9 +12,10 @@ from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
 
+from raftcache.auth.login import Login
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable, WrongShard
-from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
+from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error, share_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
@@ -57,6 +58,7 @@ class Fanout:
     def __init__(
         self,
         gateway: Gateway,
+        login: Login,
         begin: Callable[[], Rounds[object]],
         policy: FanoutPolicy,
         consistency: Consistency = Consistency.LINEARIZABLE,
@@ -64,6 +66,7 @@ class Fanout:
     ) -> None:
         self.round: ShardOperations = []
         self._gateway = gateway
+        self._share = share_of(gateway.in_flight, login)
         self._begin = begin
         self._policy = policy
         self._consistency = consistency
@@ -116,7 +119,7 @@ class Fanout:
             self._buffer_pages(replies)
             return
         arrived = self._replies
-        self._gateway.in_flight.bytes -= self._buffered_bytes
+        self._share.add(-self._buffered_bytes)
         self._replies, self._buffered_bytes, self._dropped = {}, 0, False
         for position, reply in arrived.items():
             failure = failure_of(reply)
@@ -130,19 +133,19 @@ class Fanout:
         """Counts scan results as bytes in flight while they wait for the other shards' replies. If they would exceed
         `limits.in_flight_bytes_max`, it replaces the round's results with an error.
         """
-        in_flight, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
+        share, bytes_max = self._share, self._gateway.limits.in_flight_bytes_max
         size = sum([_page_bytes(each) for each in replies])
         # A call that is alone passes even above the limit, or it could never end.
-        others = in_flight.bytes - self._buffered_bytes
-        if self._dropped or (size and others and in_flight.bytes + size > bytes_max):
-            in_flight.bytes -= self._buffered_bytes
+        others = share.resource.total - self._buffered_bytes
+        if self._dropped or (size and others and not share.allows(size, bytes_max)):
+            share.add(-self._buffered_bytes)
             self._buffered_bytes, self._dropped = 0, True
             refusal = in_flight_limit_error("page", bytes_max)
             for reply in self._replies.values():
                 if failure_of(reply) is None:
                     reply.result = refusal
         else:
-            in_flight.bytes += size
+            share.add(size)
             self._buffered_bytes += size
 
     def _advance(self, replies: list[Reply]) -> None:

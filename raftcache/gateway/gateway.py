@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
+from raftcache.auth.login import Login
 from raftcache.auth.permissions import PrefixSet
 from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
@@ -23,9 +24,11 @@ from raftcache.errors import (
     error_from_reason,
 )
 from raftcache.gateway.caller import NO_DEADLINE, Peer
+from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
 from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
+from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
     Failure,
@@ -77,16 +80,6 @@ class GatewaySettings:
     """
 
 
-@dataclass(slots=True)
-class InFlightBytes:
-    """Counts the memory that the unfinished batches, scans and Redis commands of all clients hold on this node."""
-
-    bytes: int = 0
-    """The bytes of the values in incomplete responses, and of Redis commands that run here or wait for delivery."""
-    request_bytes: int = 0
-    """The bytes of the batch operations that have no result yet, whether they are parsed or not."""
-
-
 def _unlimited_budget() -> SharedBudget:
     """Returns a budget that never defers work, and so needs no event loop."""
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
@@ -107,7 +100,12 @@ class Gateway:
     settings: GatewaySettings
     authorizer: Authorizer = field(default_factory=standalone_authorizer)
     """Signs clients in and checks their rights. The default allows everything."""
-    in_flight: InFlightBytes = field(default_factory=InFlightBytes)
+    in_flight: Resource = field(default_factory=Resource)
+    """The bytes of the values in incomplete responses, and of Redis commands that run here or wait for delivery."""
+    call_pool: MemoryPool = field(default_factory=MemoryPool)
+    """The memory for the Redis commands that run here, which counts in `in_flight`."""
+    batch_requests: Resource = field(default_factory=Resource)
+    """The bytes of the batch operations that have no result yet, whether they are parsed or not."""
     tracing: bool = False
     """Whether this node records trace spans. If not, the callers' trace context is not read."""
     budget: SharedBudget = field(default_factory=_unlimited_budget)
@@ -294,10 +292,16 @@ def _request_field_names(method: str) -> Collection[str]:
     return () if found is None else found.input_type.fields_by_name.keys()
 
 
+def share_of(resource: Resource, login: Login) -> Share:
+    """Returns the share of `resource` that belongs to the user who has signed in with `login`."""
+    user = login.permissions
+    return resource.share_of(NO_OWNER) if user is None else resource.share_of(user.user_id, user.is_admin)
+
+
 def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
     """Returns the error for a value, page or operation (`what`) that would exceed `limits.in_flight_bytes_max`."""
     return Overloaded(
-        f"unfinished batches and scans hold their limit of {bytes_max} bytes: retry this {what} later",
+        f"unfinished batches and scans hold this user's share of {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
 

@@ -7,8 +7,8 @@ Rules of this file:
 - It knows no protocol. The gRPC and Redis servers each provide a `ServedConnection`, and get limits, TLS, timeout
   checks and a graceful stop from here.
 - The limits apply to all ports together. A client that meets a limit is told which one.
-- No client is trusted. When all connections together hold too much memory, the one that holds most is closed, and the
-  others are not affected. Redis evicts its clients in the same way.
+- No client is trusted. Each user gets only its share of a limit (`raftcache.shares`). Large calls wait for memory
+  (`reservations`). If a user's connections exceed their share nevertheless, the one that holds most is closed, as in Redis.
 - Connections that have not signed in go first, both when memory and when connections run out. Among them,
   those of the remote host that holds most go first, so that a flood does not displace a client that is signing in.
 """
@@ -16,16 +16,19 @@ Rules of this file:
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
+from raftcache.auth.permissions import Permissions
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.settings import Config
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.fair_queue import FairQueue
+from raftcache.gateway.reservations import SMALL_CALL_BYTES, MemoryPool, Reservation
 from raftcache.gateway.traffic import SlowCalls
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import WAITING_MAX, OnRefused, TlsServer, take_over_sockets
+from raftcache.shares import NO_OWNER, Resource, Share
 
 TIMEOUT_CHECK_SECONDS: Final = 0.25
 """The interval at which a listener calls `ServedConnection.check_timeouts` on each of its connections."""
@@ -35,8 +38,6 @@ REFUSED_CONNECTIONS_MAX: Final = 32
 """How many connections beyond the connection limit may stay open, for about a second each, to receive an error. Further
 ones are closed without a response.
 """
-SMALL_CALL_BYTES: Final = 16 << 10
-"""A call of at most this size may use the last eighth of the memory for requests, which larger calls may not."""
 AGE_JITTER_STEPS: Final = 16
 """Connections that reach their maximum age are closed in this many groups, spread over a further tenth of that age, so
 that their clients do not all reconnect at once.
@@ -56,6 +57,19 @@ KEEPALIVE_TIMEOUT_MS: Final = 20_000
 """How long the node waits for a response to its keepalive probes before it closes the connection."""
 
 
+class UserShares:
+    """What one user's clients hold of each resource of a `ClientLimiter`."""
+
+    def __init__(self, limiter: "ClientLimiter", user: int, is_admin: bool) -> None:
+        self.id = user
+        self.is_admin = is_admin
+        self.connections: Share = limiter.signed_in.share_of(user, is_admin)
+        self.calls: Share = limiter.calls.share_of(user, is_admin)
+        self.requests: Share = limiter.requests.share_of(user, is_admin)
+        self.buffers: Share = limiter.buffers.share_of(user, is_admin)
+        self.reserved: Share = limiter.reserved.share_of(user, is_admin)
+
+
 class ServedConnection(Protocol):
     """The interface that a client connection of any protocol offers to its listener and to the `ClientLimiter`."""
 
@@ -65,9 +79,11 @@ class ServedConnection(Protocol):
     """The monotonic time at which the connection was accepted."""
     held_bytes: int
     """The bytes of buffered requests and unsent responses, as last reported to `ClientLimiter.charge`."""
+    user: UserShares
+    """The user for whom the connection and its `held_bytes` count. `ClientLimiter.assign` changes it."""
 
     def refuse(self, error: RaftCacheError) -> None:
-        """Sends `error` to a new client that exceeds the connection limit, and then closes the connection."""
+        """Sends `error` to a client that exceeds the connection limit, and then closes the connection."""
         ...
 
     def check_timeouts(self, now_ns: int) -> None:
@@ -83,7 +99,7 @@ class ServedConnection(Protocol):
         ...
 
     def evict(self) -> None:
-        """Closes the connection and frees its buffers, because clients hold too much memory and this one the most."""
+        """Closes the connection and frees its buffers, because its user holds too much memory."""
         ...
 
     def abort(self) -> None:
@@ -134,16 +150,24 @@ class ClientLimiter:
         self.on_refused = on_refused
         self.on_bug = on_bug
         self.slow_calls = SlowCalls(clock, config.redis.slowlog_threshold_us * 1000)
-        self.in_flight = 0
-        """The number of calls and streams that have not ended. The protocol servers update it."""
-        self.blocked = 0
-        """The number of Redis clients that wait in a command such as BLPOP. They do not count in `in_flight`."""
-        self.request_bytes = 0
+        self.signed_in = Resource()
+        """The connections of named users."""
+        self.calls = Resource()
+        """The calls and streams that have not ended."""
+        self.requests = Resource()
         """The request bytes of the unary calls that the handlers have not finished, even if they are cancelled."""
+        self.buffers = Resource()
+        """The bytes of buffered requests and unsent responses in all connections."""
+        self.reserved = Resource()
+        """The bytes that are reserved for receiving large requests and for sending large responses."""
+        self._pool = MemoryPool()
+        self.nobody: UserShares = UserShares(self, NO_OWNER, True)
+        """The shares of the clients that have not signed in or name no user."""
+        self._users: dict[int, UserShares] = {NO_OWNER: self.nobody}
+        self.blocked = 0
+        """The number of Redis clients that wait in a command such as BLPOP. They do not count in `calls`."""
         self.listeners: list[ClientListener] = []
         """The listeners that are open."""
-        self.held_bytes = 0
-        """The bytes of buffered requests and unsent responses in all connections."""
         self.anonymous: FairQueue[ServedConnection] = FairQueue()
         """The connections whose clients must sign in and have not yet, by remote host. The protocol servers add a
         connection when it opens, and remove it when it signs in.
@@ -154,78 +178,108 @@ class ClientLimiter:
         """Returns the number of open connections on all client ports."""
         return sum(len(port.connections) for port in self.listeners)
 
-    def overloaded_error(self) -> Overloaded:
-        """Returns the error for a call or stream that is refused because too many are in flight."""
-        limit = self.limits.in_flight_requests_max
-        return Overloaded(
-            f"this node has {self.in_flight} calls in flight; the limit is {limit}: retry later",
-            metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
-        )
+    def shares_of(self, permissions: Permissions | None) -> UserShares:
+        """Returns the shares of the user with these `permissions`, which are None for a client that is not signed in."""
+        if permissions is None or permissions.user_id == NO_OWNER:
+            return self.nobody
+        user = self._users.get(permissions.user_id)
+        if user is None or user.is_admin != permissions.is_admin:
+            user = self._users[permissions.user_id] = UserShares(self, permissions.user_id, permissions.is_admin)
+        return user
 
-    def admit_call(self, size: int) -> Overloaded | None:
-        """Counts a unary call with a request of `size` bytes as in flight, or returns the error that refuses it.
-
-        The last eighth of `limits.in_flight_bytes_max` is reserved for small calls, so that a client with large calls
-        does not shut out all others.
+    def call_refusal(self, user: UserShares, *, calls: int = 1, size: int = 0) -> Overloaded | None:
+        """Returns the error that refuses `user` further `calls` with requests of `size` bytes, or None. The last eighth
+        of its bytes is for small calls.
         """
-        if self.in_flight >= self.limits.in_flight_requests_max:
-            return self.overloaded_error()
-        limit = self.limits.in_flight_bytes_max
-        allowed = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
-        if self.request_bytes + size > allowed and self.request_bytes > limit // 8:
-            return Overloaded(
-                f"this node has calls of {self.request_bytes} bytes in flight; the limit is {limit}: retry later",
-                metadata={"setting": "limits.in_flight_bytes_max", "limit": str(limit)},
-            )
-        self.in_flight += 1
-        self.request_bytes += size
+        limit = self.limits.in_flight_requests_max
+        if not user.calls.allows(calls, limit):
+            return _share_error(user.calls, "calls", "limits.in_flight_requests_max", limit)
+        if size:
+            limit = self.limits.in_flight_bytes_max
+            allowed = user.requests.allowance(limit)
+            held = user.requests.held
+            if held + size > (allowed if size <= SMALL_CALL_BYTES else allowed - allowed // 8) and held > allowed // 8:
+                return _share_error(user.requests, "bytes of calls", "limits.in_flight_bytes_max", limit)
         return None
 
-    def charge(self, difference: int) -> None:
-        """Adds `difference`, which may be negative, to the bytes that all connections hold. If the total exceeds the
-        limit, the largest connections are evicted in the next event-loop iteration.
+    def is_short(self, user: UserShares, size: int = 0) -> bool:
+        """Returns whether `size` more bytes bring the buffers of `user` to a quarter of its allowance. Its pipelines
+        then slow down, and its large calls need a reservation.
         """
-        self.held_bytes += difference
-        if self.held_bytes > self.limits.in_flight_bytes_max and not self._evicting:
+        return user.buffers.held + size >= user.buffers.allowance(self.limits.in_flight_bytes_max) // 4
+
+    def try_charge(self, connection: ServedConnection, size: int) -> bool:
+        """Counts a response of `size` bytes until the connection next reports its memory, unless memory is short.
+        Returns whether it did.
+        """
+        if self.is_short(connection.user, size):
+            return False
+        connection.user.buffers.add(size)
+        connection.held_bytes += size
+        return True
+
+    def new_reservation(self, user: UserShares) -> Reservation:
+        """Returns an empty reservation for a large request or response."""
+        return Reservation(self._pool, user.reserved, self.limits.in_flight_bytes_max // 2)
+
+    def charge(self, user: UserShares, difference: int) -> None:
+        """Adds `difference`, which may be negative, to the bytes that the connections of `user` hold."""
+        user.buffers.add(difference)
+        if difference > 0 and not self._evicting and self._excess_bytes(user) > 0:
             self._evicting = True
             # Evict later, because the calling connection is in the middle of an update.
             asyncio.get_running_loop().call_soon(self._evict)
 
-    def release_connection(self, connection: ServedConnection) -> None:
-        """Subtracts all bytes that `connection` holds from the total, because it is closed or evicted."""
-        self.charge(-connection.held_bytes)
-        connection.held_bytes = 0
+    def assign(self, connection: ServedConnection, user: UserShares) -> bool:
+        """Counts a connection for `user`, as whom it has signed in. If that user has its share of the connections, it
+        refuses the connection instead, and returns False.
+        """
+        limit, earlier = min(self.limits.connections_max, self.descriptors_max), connection.user
+        if user.id not in (earlier.id, NO_OWNER) and not user.connections.allows(1, limit):
+            error = _share_error(user.connections, "connections", "limits.connections_max", limit)
+            self.on_refused(connection.address, "", error.message)
+            connection.refuse(Unavailable(error.message, metadata=error.metadata))
+            return False
+        for each, sign in ((earlier, -1), (user, 1)):
+            each.buffers.add(sign * connection.held_bytes)
+            each.connections.add(0 if each is self.nobody else sign)
+        connection.user = user
         self.anonymous.discard(connection)
+        return True
+
+    def release_connection(self, connection: ServedConnection) -> None:
+        """Stops counting a connection that is closed or evicted."""
+        connection.user.buffers.add(-connection.held_bytes)
+        connection.held_bytes = 0
+        self.assign(connection, self.nobody)
+
+    def _excess_bytes(self, user: UserShares) -> int:
+        return user.buffers.held - user.buffers.allowance(self.limits.in_flight_bytes_max)
 
     def _evict(self) -> None:
-        """Closes the connections that hold the most memory, anonymous ones first, until the rest fit the limit."""
+        """Closes connections until each user is within its share: anonymous ones, and then those of who holds most."""
         self._evicting = False
-        self._evict_anonymous(self.held_bytes - self.limits.in_flight_bytes_max)
-        while self.held_bytes > self.limits.in_flight_bytes_max:
-            candidates = [each for port in self.listeners for each in port.connections]
-            largest = max(candidates, key=lambda each: each.held_bytes)
-            assert largest.held_bytes, f"no connection holds the {self.held_bytes} bytes that are counted"
-            largest.evict()
-            self.release_connection(largest)
+        for user in sorted(self._users.values(), key=lambda each: -each.buffers.held):
+            if self._excess_bytes(user) > 0:
+                self._close_largest(self.anonymous.groups.values(), self._excess_bytes(user))
+                own = [each for port in self.listeners for each in port.connections if each.user.id == user.id]
+                self._close_largest([own], self._excess_bytes(user))
 
     def evict_anonymous(self) -> None:
-        """Closes anonymous connections until they hold at most an eighth of `limits.in_flight_bytes_max`. That keeps
-        them from slowing down other clients, whose pipelines are throttled at a quarter of the same limit.
-        """
-        self._evict_anonymous(sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8)
+        """Closes anonymous connections until they hold at most an eighth of `limits.in_flight_bytes_max`."""
+        excess = sum([each.held_bytes for each in self.anonymous]) - self.limits.in_flight_bytes_max // 8
+        self._close_largest(self.anonymous.groups.values(), excess)
 
-    def _evict_anonymous(self, excess: int) -> None:
-        """Frees `excess` bytes. It repeatedly finds the remote host whose anonymous connections hold the most bytes,
-        and closes that host's largest anonymous connection.
-        """
+    def _close_largest(self, groups: Iterable[Iterable[ServedConnection]], excess: int) -> None:
+        """Frees `excess` bytes, by closing the largest connection of the group that holds most, again and again."""
         if excess <= 0:
             return
         ranked: list[tuple[int, ServedConnection]] = []
-        for of_host in self.anonymous.groups.values():
-            host_bytes = 0
-            for connection in sorted(of_host, key=lambda each: each.held_bytes):
-                host_bytes += connection.held_bytes
-                ranked.append((host_bytes, connection))
+        for group in groups:
+            group_bytes = 0
+            for connection in sorted(group, key=lambda each: each.held_bytes):
+                group_bytes += connection.held_bytes
+                ranked.append((group_bytes, connection))
         for _, connection in sorted(ranked, key=lambda each: -each[0]):
             if excess > 0 and connection.held_bytes:
                 excess -= connection.held_bytes
@@ -267,6 +321,14 @@ class ClientLimiter:
         self.on_refused(oldest.address, "", "this connection has not signed in, and the node has too many connections")
         oldest.abort()
         return True
+
+
+def _share_error(share: Share, what: str, setting: str, limit: int) -> Overloaded:
+    holder = "this node has" if share.owner == NO_OWNER else "this user has its share of"
+    return Overloaded(
+        f"{holder} {share.held} {what}; {setting} is {limit}: retry later",
+        metadata={"setting": setting, "limit": str(limit)},
+    )
 
 
 class ClientListener:

@@ -40,7 +40,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         wal_bytes=engine.wal.log_bytes,
         memtable_bytes=sum(each.write_back.unstored_bytes for each in machines),
         in_flight_requests=len(engine.pending),
-        in_flight_bytes=engine.pending.bytes,
+        in_flight_bytes=engine.pending.bytes.total,
         cache_clients=len(caches.clients),
         cache_copies=caches.totals.copies,
         cache_slots=sum(len(leader.slots.recorded | leader.slots.inherited) for leader in caches.leaders.values()),

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
+from raftcache.shares import Share
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
@@ -113,6 +114,8 @@ class Request:
     """The request's span at this node, or None if it is not traced."""
     cost_bytes: int = 0
     """The approximate bytes of memory that the request occupies. They count against `limits.in_flight_bytes_max`."""
+    shares: tuple[Share, Share] | None = None
+    """The shares of the request's namespace in which it counts while it waits: of requests, and of bytes."""
     reply_cost_bytes: int = 0
     """The most bytes that the reply to this write can have; 0 for a read."""
     retry_until_ns: int = 0

@@ -211,9 +211,9 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
         del scheduler.step
     server = servers.by_node[servers.nodes[1]]
     assert (0, 0, 0) == (
-        server.env.limiter.in_flight,
-        server.env.limiter.held_bytes,
-        server.env.gateway.in_flight.bytes,
+        server.env.limiter.calls.total,
+        server.env.limiter.buffers.total,
+        server.env.gateway.in_flight.total,
     ), load.name
     return cost
 

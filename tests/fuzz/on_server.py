@@ -42,7 +42,6 @@ def run_server(data: bytes) -> None:
     headers._valid_fields.clear()
     scene = _Scene()
     with (
-        patch.object(http2_connection, "RESERVED_BYTES_MAX", 160_000),
         patch.object(http2_connection, "UNSENT_BYTES_MAX", 120_000),
         patch.object(http2_connection, "STREAMS_MAX", 5),
         patch.object(asyncio, "get_running_loop", lambda: scene),
@@ -161,15 +160,12 @@ class _Scene:
             check_connection(connection.http2, client.limits)
             buffered = sum(call.reader.buffered for call in calls if call.reader is not None)
             assert buffered == connection.buffered_bytes, f"{connection.buffered_bytes} counted, {buffered} buffered"
-            promised = sum(call.reserved_bytes for call in calls if call.reserved_bytes > 0)
-            assert promised == connection._reserved_bytes, f"{connection._reserved_bytes} counted, {promised} promised"
-            waiting = [call for call in calls if call.reserved_bytes < 0]
-            assert set(waiting) == set(connection._waiting_for_window), (
-                f"{len(connection._waiting_for_window)} wait, {len(waiting)} know it"
-            )
-            assert not waiting or connection._reserved_bytes, "calls wait for a window that nobody holds"
+            reservations = connection.reservations
+            promised = sum(each.size for each in reservations.values())
+            waiting = [call for call, each in reservations.items() if each.wanted]
+            assert not waiting or clients._pool.overdraft is not None, "calls wait for memory that nobody holds"
             for call in calls:
-                if client.connected and call.reader is not None and call.reader.missing and call.reserved_bytes >= 0:
+                if client.connected and call.reader is not None and call.reader.missing and call not in waiting:
                     assert call.stream.remote_ended or call.stream.receive_window > 0, (
                         f"{call} waits for what may not come"
                     )
@@ -178,12 +174,15 @@ class _Scene:
             in_flight += sum(isinstance(call, StreamCall) or call.submitted for call in calls)
             if client.connected:
                 held = connection.buffered_bytes + len(connection._unparsed) + connection.http2.sender.unsent
+                held = max(0, held - sum(each.size for each in reservations.values() if each.is_overdraft()))
                 assert held == connection.held_bytes, f"{connection.held_bytes} counted, {held} held"
-        assert in_flight == clients.in_flight <= _LIMITS.in_flight_requests_max, (
-            f"{clients.in_flight} counted, {in_flight} in flight"
+        assert in_flight == clients.calls.total <= _LIMITS.in_flight_requests_max, (
+            f"{clients.calls.total} counted, {in_flight} in flight"
         )
         held = sum(client.connection.held_bytes for client in self._clients)
-        assert held == clients.held_bytes <= _LIMITS.in_flight_bytes_max, f"{clients.held_bytes} counted, {held} held"
+        assert held == clients.buffers.total <= _LIMITS.in_flight_bytes_max, (
+            f"{clients.buffers.total} counted, {held} held"
+        )
 
     def finish(self) -> None:
         """Responds to all calls, disconnects the clients, and asserts that the server holds nothing any more."""
@@ -192,7 +191,8 @@ class _Scene:
         for client in self._clients:
             client.hang_up()
         self._turn()
-        assert (0, 0, {}) == (self.clients.in_flight, self.clients.held_bytes, self.port.connections)
+        assert (0, 0, {}) == (self.clients.calls.total, self.clients.buffers.total, self.port.connections)
+        assert (0, None) == (self.clients.reserved.total, self.clients._pool.overdraft)
         assert all(handler.cancelled for handler in self._streams.handlers), (
             "a handler does not know that its stream is over"
         )

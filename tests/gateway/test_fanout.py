@@ -2,6 +2,7 @@
 
 from unittest.mock import Mock
 
+from raftcache.auth.login import Login
 from raftcache.gateway.fanout import Fanout, Rounds
 from raftcache.statemachine.operations import CountKeys
 from tests.framework.gateway.memory_node import MemoryNode
@@ -18,7 +19,7 @@ def test_replies_have_the_order_of_their_round_however_they_arrive() -> None:
         replies = yield [(shard, CountKeys(0)) for shard in node.owners]
         return [reply.shard for reply in replies]
 
-    Fanout(node.gateway(), ask_all, policy).attempt()
+    Fanout(node.gateway(), Login(""), ask_all, policy).attempt()
     node.held.reverse()
     while node.held:
         node.release(1)

@@ -23,6 +23,7 @@ class LineConnection(asyncio.Protocol):
         self.address = "?"
         self.opened_ns = port.limiter.clock.monotonic_ns()
         self.held_bytes = 0
+        self.user = port.limiter.nobody
         self._port = port
         self._line = b""
 
@@ -36,7 +37,7 @@ class LineConnection(asyncio.Protocol):
         *lines, self._line = (self._line + data).split(b"\n")
         self._transport.writelines(line.upper() + b"\n" for line in lines)
         difference, self.held_bytes = len(self._line) - self.held_bytes, len(self._line)
-        self._port.limiter.charge(difference)
+        self._port.limiter.charge(self.user, difference)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._port.unregister(self)
@@ -93,7 +94,7 @@ async def test_another_protocol_shares_the_limit_of_bytes(bench: ServerHarness) 
             await reader.read()
     writer.close()
     await lines.stop(0)
-    assert 0 == bench.clients.held_bytes
+    assert 0 == bench.clients.buffers.total
 
 
 async def test_another_protocol_gets_tls_and_a_clean_end(bench: ServerHarness) -> None:

@@ -10,7 +10,6 @@ command, a transaction and a script through this package.
 Imports point down this list:
 - `server`: builds the parts below, and drives them from the event loop.
 - `connection`: reads the commands of one connection, and writes its replies.
-- `backpressure`: lets connections with much input take turns while memory is short.
 - `commands`: the Redis commands, one module per group.
 - `blocking`: makes commands such as BLPOP wait for their keys.
 - `dispatch`: serves a client's reads here and takes its writes to their leaders, in order and at most once.

@@ -8,6 +8,8 @@ Rules of this file:
 - A blocked client's socket is always read, because its end may come behind any amount of further commands.
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
+- While its user is short of memory, a connection needs a `Reservation` for much input or a large reply. Meanwhile the
+  input waits in TCP.
 - A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
   client from reconnecting to a member.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
@@ -24,21 +26,23 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, SMALL_CALL_BYTES, ClientListener
-from raftcache.gateway.redis.backpressure import RECEIVING_BYTES, InputPermits
+from raftcache.gateway.gateway import share_of
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.reservations import SMALL_CALL_BYTES, Reservation
 from raftcache.net.addresses import format_address, host_of
+from raftcache.shares import Share
 from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
-PERMIT_NS: Final[int] = NS_PER_SECOND
-"""How long a client may take to send a command while others wait for its permit (`backpressure`)."""
+RECEIVING_BYTES: Final = 1 << 20
+"""The memory that is reserved at a time for a command that is still arriving."""
 TURN_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
@@ -77,9 +81,10 @@ class RedisConnection(ClientSocket):
         listener: ClientListener,
         new_client: Callable[[ClientSocket], RedisClient],
     ) -> None:
-        super().__init__(listener.limiter.clock.monotonic_ns())
+        super().__init__(listener.limiter.clock.monotonic_ns(), listener.limiter.nobody)
         self._orphaned_bytes = 0
-        """The bytes that running commands still hold after a disconnect. `Gateway.in_flight` counts them."""
+        """The bytes that running commands still hold after a disconnect. They count in the share `_orphans`."""
+        self._orphans: Share | None = None
         self._unsent_bytes = 0
         """The bytes in the transport's write buffer when the connection last reported its memory."""
         self._scheduler = scheduler
@@ -88,10 +93,12 @@ class RedisConnection(ClientSocket):
         self._tls = False
         self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
         self._turn_requested = False
-        self._wants_permit = False
-        """Whether the connection has a permit or waits for one."""
+        self._reservation: Reservation = listener.limiter.new_reservation(self.user)
+        self._has_replied = False
+        """Whether a reply was written under the reservation."""
         self._is_stalled = False
-        """Whether no input has arrived since a permit ran out."""
+        """Whether no input has arrived since a reservation was revoked."""
+        self._transferred_bytes = 0
         self._reading = True
         self._writable = True
         self._draining_since_ns = 0
@@ -131,6 +138,8 @@ class RedisConnection(ClientSocket):
         self.client.services.connected[self.client.id] = self.client
         if not (self.client.access.signed_in or self._quitting):
             self._require_sign_in(self.opened_ns)
+        elif self.certificate_names:
+            self.request_turn()  # It counts the connection for the certificate's user.
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_TIMEOUT_MS // 1000 // KEEPALIVE_PROBES)
@@ -139,6 +148,7 @@ class RedisConnection(ClientSocket):
     def data_received(self, data: bytes) -> None:
         """Buffers `data` for the next `turn`. A connection that is closing discards it."""
         self._env.stats.input_bytes += len(data)
+        self._transferred_bytes += len(data)
         if not self._quitting:
             self._parser.feed(data)
             self.request_turn()
@@ -146,7 +156,7 @@ class RedisConnection(ClientSocket):
             if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
                 # In a flood, its turn may be many iterations away.
                 self._report_memory()
-                if self._sign_in_deadline_ns or self._needs_permit():
+                if self._sign_in_deadline_ns or self._needs_reservation():
                     self._reading = False
                     self._transport.pause_reading()
         elif self._closed_ns:
@@ -208,7 +218,7 @@ class RedisConnection(ClientSocket):
                 True,
             )
             self._listener.unregister(self)
-            self._release_permit()
+            self._reservation.release()
             self.client.access.abandon_sign_in()
 
     # --- The turn -----------------------------------------------------------------------------------------------------
@@ -225,7 +235,7 @@ class RedisConnection(ClientSocket):
         """Starts received commands, writes ready replies, applies flow control, and closes the socket when due."""
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
-        waits = self._waits_for_permit(now_ns)
+        waits = self._needs_reservation() and not self._reserve(0, headroom=RECEIVING_BYTES)
         client.resume_waiting()
         starved = not waits and self._start_commands(now_ns)
         client.resume_waiting()
@@ -248,15 +258,18 @@ class RedisConnection(ClientSocket):
             if transport is None:
                 self._unregister()
             client.unsubscribe_all()
-            self._env.gateway.in_flight.bytes += client.held_bytes - self._orphaned_bytes
+            self._orphans = self._orphans or share_of(self._env.gateway.in_flight, self.login)
+            self._orphans.add(client.held_bytes - self._orphaned_bytes)
             self._orphaned_bytes = client.held_bytes
             return
         if replies and not gone and not self._closed_ns:
             transport.write(replies)
             self._env.stats.output_bytes += len(replies)
+            self._transferred_bytes += len(replies)
         reading = starved or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
-        if self._wants_permit:
-            reading = not waits and self._keep_permit(now_ns, starved=starved, has_replied=bool(replies))
+        if self._reservation.size or self._reservation.wanted:
+            self._has_replied = self._reservation.size > 0 and (self._has_replied or bool(replies))
+            reading = self._keep_reservation() and starved and client.is_idle()
         reading = reading or not self._writable or client.blocking is not None
         if self._sign_in_deadline_ns:
             reading = starved or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
@@ -270,44 +283,6 @@ class RedisConnection(ClientSocket):
         self._report_memory()
         if starved and (self._eof_received or self._quitting or self._is_drained()) and client.is_idle():
             self._close(now_ns)
-
-    def _needs_permit(self) -> bool:
-        """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
-        return (
-            self._listener.limiter.held_bytes >= self._scheduler.permits.bytes_max
-            and self._parser.held_bytes() + self.client.transaction.held_bytes > SMALL_CALL_BYTES
-            and self._writable
-            and self.client.blocking is None
-            and not (self._is_stalled or self._quitting or self.hung_up or self._sign_in_deadline_ns)
-        )
-
-    def _waits_for_permit(self, now_ns: int) -> bool:
-        """Requests or releases a permit as needed, and returns whether the connection must wait for one."""
-        if self._needs_permit():
-            self._wants_permit = True
-            if not self._scheduler.permits.request(self):
-                return True
-            self.permit_ends_ns = self.permit_ends_ns or now_ns + PERMIT_NS
-        elif self._wants_permit and not (self.permit_ends_ns and self.client.blocking is None):
-            self._release_permit()
-        return False
-
-    def _keep_permit(self, now_ns: int, *, starved: bool, has_replied: bool) -> bool:
-        """Passes the permit on once its commands have ended or fail to arrive. Returns whether to read more input."""
-        client = self.client
-        is_idle, is_done = client.is_idle(), has_replied and not client.transaction.open
-        if is_idle and (is_done or now_ns >= self.permit_ends_ns or not self._needs_permit()):
-            self._is_stalled = starved and not has_replied
-            self._release_permit()
-            self.request_turn()
-            return False
-        self._report_memory()
-        self._scheduler.permits.reserve(self, self.held_bytes + (RECEIVING_BYTES if is_idle else 0))
-        return starved and is_idle
-
-    def _release_permit(self) -> None:
-        self._wants_permit, self.permit_ends_ns = False, 0
-        self._scheduler.permits.release(self)
 
     def _is_drained(self) -> bool:
         """Returns whether a requested graceful close may happen now. It returns False while a WATCH is active, because
@@ -358,17 +333,61 @@ class RedisConnection(ClientSocket):
         if not self.client.refresh_access():
             return False
         must_sign_in = self._parser.unauthenticated = not self.client.access.signed_in
+        limiter = self._listener.limiter
+        user = limiter.shares_of(self.login.permissions)
+        if (user is not self.user or (self._sign_in_deadline_ns and not must_sign_in)) and limiter.assign(self, user):
+            self._reservation.release()
+            self._reservation = limiter.new_reservation(user)
+            self._sign_in_deadline_ns = self._sign_in_deadline_ns if must_sign_in else 0
         if must_sign_in and not self._sign_in_deadline_ns:
             self._require_sign_in(now_ns)
-        elif self._sign_in_deadline_ns and not must_sign_in:
-            self._sign_in_deadline_ns = 0
-            self._listener.limiter.anonymous.discard(self)
         return True
 
     def _require_sign_in(self, now_ns: int) -> None:
         """Counts the connection as one that has not signed in, and starts its timeout."""
         self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
         self._listener.limiter.anonymous.add(self, host_of(self.address))
+
+    # --- Memory -------------------------------------------------------------------------------------------------------
+
+    def is_throttled(self) -> bool:
+        return not self._reservation.size and self._listener.limiter.is_short(self.user)
+
+    def reserve_for_reply(self, size: int) -> bool:
+        if self.lost or self._listener.limiter.try_charge(self, size):
+            return True
+        backlog = self.buffered_bytes() + (self.client.reply_bytes if self.client.has_reply() else 0)
+        return backlog <= PIPELINE_BYTES_MAX and self._reserve(size)
+
+    def _needs_reservation(self) -> bool:
+        """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
+        return (
+            self._parser.held_bytes() + self.client.transaction.held_bytes > SMALL_CALL_BYTES
+            and (self._reservation.size > 0 or self._listener.limiter.is_short(self.user))
+            and self._writable
+            and self.client.blocking is None
+            and not (self._is_stalled or self._quitting or self.hung_up or self._sign_in_deadline_ns)
+        )
+
+    def _reserve(self, size: int, *, headroom: int = 0) -> bool:
+        """Returns whether the reservation covers what the connection holds and `size` more bytes. If it has to grow for
+        that, it asks for `headroom` too.
+        """
+        size += self._parser.held_bytes() + self.buffered_bytes()
+        size += self.client.held_bytes + self.client.transaction.held_bytes
+        return size <= self._reservation.size or self._reservation.grow(size + headroom, self.request_turn)
+
+    def _keep_reservation(self) -> bool:
+        """Passes the reservation on once its commands have ended and their replies have left. Returns whether it stays."""
+        client = self.client
+        is_done = self._has_replied and not client.transaction.open and self._parser.held_bytes() < RECEIVING_BYTES
+        is_idle = client.is_idle() and self._writable
+        if client.blocking is None and not (is_idle and (is_done or not self._needs_reservation())):
+            return True
+        self._reservation.release()
+        self._has_replied = False
+        self.request_turn()
+        return False
 
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
@@ -379,7 +398,10 @@ class RedisConnection(ClientSocket):
             # a running command needs.
             held -= min(held, READ_AHEAD_BYTES_MAX) * 3 // 4
         held += self._unsent_bytes + self.client.held_bytes + self.client.transaction.held_bytes
-        self._listener.limiter.charge(held - self.held_bytes)
+        limiter = self._listener.limiter
+        if self._reservation.is_overdraft():
+            held -= min(held, self._reservation.size, 2 * limiter.limits.in_flight_bytes_max)
+        limiter.charge(self.user, held - self.held_bytes)
         self.held_bytes = held
 
     # --- The end; see `ServedConnection` ------------------------------------------------------------------------------
@@ -410,7 +432,12 @@ class RedisConnection(ClientSocket):
         self._quit_with(CommandError("ERR max number of clients reached"))
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Enforces the timeouts for closing, for signing in, and for draining while the node stops."""
+        """Enforces the timeouts of a reservation, for closing, for signing in, and for draining while the node stops."""
+        if self._reservation.size:
+            awaits_client = not self._writable or (self._reading and self.client.is_idle())
+            transferred = self._transferred_bytes - self.buffered_bytes()
+            self._is_stalled = self._reservation.maybe_revoke(now_ns, transferred, awaits_client=awaits_client)
+            self.request_turn()
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
         elif self._sign_in_deadline_ns and now_ns > self._sign_in_deadline_ns:
@@ -463,7 +490,6 @@ class ConnectionScheduler:
         """The time that all connections together may use in one event-loop iteration."""
         self.ready: list[RedisConnection] = []
         """The connections that wait for their turn, in the order in which they are served."""
-        self.permits: InputPermits = InputPermits(env.limiter.limits.in_flight_bytes_max // 4)
         self.is_node_removed = False
         self.namespaces_epoch = 0
         """The epoch of the list of namespaces when this event-loop iteration began."""

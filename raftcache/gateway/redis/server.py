@@ -9,7 +9,6 @@ from functools import partial
 
 from raftcache.auth.login import Login
 from raftcache.config.settings import RedisSection
-from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
@@ -37,7 +36,6 @@ from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import CallExecutor
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
@@ -139,12 +137,9 @@ class RedisServer:
 
         Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
-        gateway, limiter = self.env.gateway, self.env.limiter
-        if limiter.in_flight > limiter.limits.in_flight_requests_max:
-            raise limiter.overloaded_error()
-        if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            raise Overloaded("requests in flight have reached their memory limit")
-        client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
+        socket = NoSocket(login, self.env.limiter.shares_of(login.permissions))
+        client = RedisClient(self.services, self.dispatcher, self.table, socket, 0, self._blocked.start)
+        client.check_load()
         client.namespace = namespace
         return await run_detached(client, commands)
 
@@ -159,28 +154,11 @@ class RedisServer:
 
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
-        gateway = self.env.gateway
-        if self.dispatcher.calls.has_commands(from_node, call):
-            self._start_call(from_node, call, done)
-        elif gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            done(Overloaded("requests in flight have reached their memory limit at the leader"))
-        else:
-            gateway.in_flight.bytes += call.size
-            self.dispatcher.calls.fetch(from_node, call, partial(self._on_fetched, from_node, call, done))
-
-    def _on_fetched(
-        self, from_node: NodeId, call: LeaderCall, done: OnResponse[bytes], error: RaftCacheError | None
-    ) -> None:
-        self.env.gateway.in_flight.bytes -= call.size
-        if error is None:
-            self._start_call(from_node, call, done)
-        else:
-            done(error)
-
-    def _start_call(self, from_node: NodeId, call: LeaderCall, done: OnResponse[bytes]) -> None:
+        calls = self.dispatcher.calls
+        fetch = None if calls.has_commands(from_node, call) else partial(calls.fetch, from_node, call)
         if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
-            replica.count_sent(from_node, len(call.commands))
-        self._executor.start(call, done)
+            replica.count_sent(from_node, len(call.commands) or 1)
+        self._executor.start(call, done, fetch=fetch)
 
     def _on_turn(self) -> None:
         """Does one event-loop iteration's work on the connections, blocked commands, leader calls and scripts."""

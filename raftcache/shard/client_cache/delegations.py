@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NO_USER, ShardId, UserId
+from raftcache.ids import ShardId, UserId
+from raftcache.shares import allowance
 from raftcache.statemachine.operations import KeyEntry
 
 RETRY_MS: Final = {
@@ -133,7 +134,7 @@ class CachingClient:
         self.is_connected = True
         self.usage = CacheUsage()
         self._user_usage = totals.by_user.setdefault(user, CacheUsage())
-        self._has_user = user != NO_USER
+        self._user = user
         self.penalty_until_ns = 0
         """Until this time the client may cache nothing, because it was repeatedly slow to drop keys when asked."""
         self._slow_recalls = 0
@@ -201,13 +202,8 @@ class CachingClient:
         )
 
     def _has_share(self, *, by_user: int, total: int, limit: int) -> bool:
-        """Returns whether the client's user may take more of a resource. This user holds `by_user` of it, and all users
-        together hold `total`.
-
-        With access control, a user may hold four fifths of what the other users leave of `limit`. So no user can shut
-        the others out.
-        """
-        return 5 * by_user < 4 * (limit - total + by_user) if self._has_user else total < limit
+        """Returns whether the client's user, who holds `by_user` of the `total`, may take more of a resource."""
+        return by_user < allowance(limit, total - by_user, self._user)
 
     def on_disconnected(self) -> None:
         """Notes that the client's stream has ended. Writes to its cached keys still wait, because it may not have

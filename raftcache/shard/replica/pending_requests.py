@@ -27,6 +27,7 @@ from raftcache.errors import DeadlineExpired, NotLeader, OutcomeUnknown, RaftCac
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency, Reply, ReplySink, Request
+from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.operations import Result
 
 NO_SHARD: Final = ShardId(-1)
@@ -65,19 +66,29 @@ class PendingRequests:
         self.redirected: list[Request] = []
         """Reads that a replica on this node could not serve, and that the router is to take to the leader at once."""
         self.read_counts = ReadCounts()
-        self.bytes = 0
+        self.count = Resource()
+        self.bytes = Resource()
         """The approximate memory that the waiting requests occupy."""
+        self._shares: dict[int, tuple[Share, Share]] = {}
         self.closed = False
         """Whether the node is shutting down. New requests are then refused, and none is retried."""
 
     def __len__(self) -> int:
         return len(self._sinks)
 
-    def add(self, request: Request, sink: ReplySink) -> None:
-        """Registers a request. `sink` gets exactly one reply to it, at the latest one tick after its deadline."""
+    def add(self, request: Request, sink: ReplySink, owner: int = NO_OWNER) -> tuple[Share, Share]:
+        """Registers a request, and returns its `shares`. `sink` gets exactly one reply to it, at the latest one tick
+        after its deadline.
+        """
         assert not request.replied, f"a request is submitted twice: {request}"
         self._sinks[request] = sink
-        self.bytes += request.cost_bytes
+        shares = self._shares.get(owner)
+        if shares is None:
+            shares = self._shares[owner] = Share(self.count, owner), Share(self.bytes, owner)
+        request.shares = shares
+        shares[0].add(1)
+        shares[1].add(request.cost_bytes)
+        return shares
 
     def at_replica(self, replica: ReplicaId) -> list[Request]:
         """Returns the requests that wait at the given replica of this node, in the order of their arrival."""
@@ -103,7 +114,9 @@ class PendingRequests:
         if sink is None:
             return
         request.replied = True
-        self.bytes -= request.cost_bytes
+        assert request.shares is not None, "a request waits, and was not counted"
+        request.shares[0].add(-1)
+        request.shares[1].add(-request.cost_bytes)
         reply = Reply(request.token, result, shard, index, age_ms)
         replies = self._outbox.get(sink)
         if replies is None:
@@ -161,6 +174,7 @@ class PendingRequests:
         It scans all requests, which takes a millisecond for the 20,000 that there may be. Keeping them sorted by
         deadline would cost more.
         """
+        self._shares = {owner: shares for owner, shares in self._shares.items() if shares[0].held}
         late = [request for request in self._sinks if request.deadline_ns <= now_ns]
         for request in late:
             where = (

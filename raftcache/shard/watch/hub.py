@@ -29,6 +29,7 @@ from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
+from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, SlotRanges, is_pinned, slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import Scan, ScanResult
@@ -88,7 +89,7 @@ class WatchHub:
         self._registry = registry
         self._ready_queue = ready_queue
         self._submit = submit
-        self._cursors = 0
+        self.cursors = Resource()
         self._cursors_max = env.settings.watch_cursors_max
         self._budget = TimeBudget(self._clock, BUDGET_NS)
         self._feeds: dict[ShardId, ShardFeed] = {}
@@ -102,30 +103,36 @@ class WatchHub:
     # --- Called by the gateways ---------------------------------------------------------------------------------------
 
     def open(
-        self, selection: WatchFilter, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
+        self,
+        selection: WatchFilter,
+        sink: WatchSink,
+        *,
+        position: str = "",
+        progress_ms: int = 0,
+        share: Share | None = None,
     ) -> Watcher:
         """Subscribes `sink` to the key changes that `selection` matches, and returns the new watcher. It starts after
         `position`, a resume token from an earlier watch, or now if that is empty. `sink` is first called in a later
         event loop iteration, and is told its position every `progress_ms` unless that is 0.
 
-        A watcher takes one of the node's limited cursors for each shard that it covers. `held` is the number of cursors
-        that the same client has already; a client may take four fifths of those that other clients leave free.
+        A watcher takes one of the node's `cursors` for each shard that it covers. A client's count in its `share`.
 
         Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
         """
         metadata = self._registry.metadata
         slots = self._slots_of(selection)
-        if self._cursors + len(slots) + held // 4 > self._cursors_max:
+        share = share or self.cursors.share_of(NO_OWNER)
+        if not share.allows(len(slots), self._cursors_max):
             raise Overloaded(
-                f"this node serves {self._cursors_max} watchers, counted once per shard, and one stream gets four fifths of those "
-                "that are free: use another node"
+                f"this node serves {self._cursors_max} watchers, counted once per shard, and this client has its share: "
+                "use another node"
             )
         start = WatchPosition.decode(position) if position else WatchPosition(metadata.cluster, [(0, SLOT_COUNT, 0)])
         if start.cluster != metadata.cluster:
             raise bad_position_error("comes from another cluster")
         if position and start.namespace != selection.namespace:
             raise bad_position_error("comes from another namespace, or from a dropped one of this name")
-        watcher = Watcher(selection, sink, metadata.cluster, progress_ns=progress_ms * NS_PER_MS)
+        watcher = Watcher(selection, sink, share, metadata.cluster, progress_ns=progress_ms * NS_PER_MS)
         for namespace in metadata.namespaces.by_name.values():
             if namespace.number == selection.namespace:
                 watcher.namespace_name = namespace.name
@@ -133,7 +140,7 @@ class WatchHub:
         for shard, ranges in slots.items():
             watcher.cursors.append(WatchCursor(watcher, shard, start.within(ranges), from_now=not position))
         watcher.unconfirmed = len(slots)
-        self._cursors += len(slots)
+        share.add(len(slots))
         self.watchers[watcher] = None
         for cursor in watcher.cursors:
             feed = self._feed_of(cursor.shard)
@@ -166,7 +173,7 @@ class WatchHub:
             return
         watcher.ended = True
         del self.watchers[watcher]
-        self._cursors -= len(watcher.cursors)
+        watcher.share.add(-len(watcher.cursors))
         if isinstance(error, Compacted):
             self.compacted += 1
         for cursor in watcher.cursors:
@@ -292,7 +299,7 @@ class WatchHub:
                 spans = self._by_owner(cursor.served_spans())
                 if not spans:
                     self.end(watcher, _no_owner_error())
-                elif self._cursors + len(spans) - 1 > CURSORS_AFTER_SPLIT_FACTOR * self._cursors_max:
+                elif self.cursors.total + len(spans) - 1 > CURSORS_AFTER_SPLIT_FACTOR * self._cursors_max:
                     self.end(watcher, Overloaded("splits have left this node with too many watchers: use another node"))
                 else:
                     self._replace(cursor, spans)
@@ -319,7 +326,7 @@ class WatchHub:
         cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
         watcher.cursors.remove(old)
         watcher.cursors += cursors
-        self._cursors += len(cursors) - 1
+        watcher.share.add(len(cursors) - 1)
         if not old.is_confirmed:
             watcher.unconfirmed += len(cursors) - 1
         is_paused = old in watcher.paused

@@ -14,6 +14,7 @@ from typing import Protocol
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
+from raftcache.shares import Share
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
@@ -102,12 +103,16 @@ class WatchSink(Protocol):
 class Watcher:
     """One client's watch: its filter, its sink, and one cursor for each shard that may hold its keys."""
 
-    def __init__(self, selection: WatchFilter, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
+    def __init__(
+        self, selection: WatchFilter, sink: WatchSink, share: Share, cluster: int, *, progress_ns: int
+    ) -> None:
         self.selection = selection
         self.namespace_name = ""
         """The name that the watched namespace had when the watch began."""
         self.prefix = selection.common_prefix()
         self.sink = sink
+        self.share = share
+        """The share in which the `cursors` count."""
         self.cluster = cluster
         self.cursors: list[WatchCursor] = []
         self.unconfirmed = 0

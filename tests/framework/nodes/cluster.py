@@ -710,7 +710,7 @@ def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
     for node in nodes:
         if node.server is not None and node.server.engine is not None:
             requests = node.engine.pending
-            assert (0, 0) == (len(requests), requests.bytes), f"node {node.node} leaks"
+            assert (0, 0) == (len(requests), requests.bytes.total), f"node {node.node} leaks"
 
 
 @contextmanager

@@ -32,9 +32,9 @@ def send_held(wire: Wire, *commands: Words) -> None:
 def assert_nothing_is_held(servers: RedisServers) -> None:
     for server in servers.by_node.values():
         assert (0, 0, 0) == (
-            server.env.limiter.in_flight,
-            server.env.limiter.held_bytes,
-            server.env.gateway.in_flight.bytes,
+            server.env.limiter.calls.total,
+            server.env.limiter.buffers.total,
+            server.env.gateway.in_flight.total,
         )
 
 
@@ -309,8 +309,8 @@ def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     for each in (wire, half, queued):
         each.close()
     servers.nodes.run()
-    assert unfinished.bytes > 50_000
-    servers.until(lambda: not unfinished.bytes)
+    assert unfinished.total > 50_000
+    servers.until(lambda: not unfinished.total)
     assert [2, 0] == servers.connect().pipeline("EXISTS a b", "EXISTS half queued")
     assert_nothing_is_held(servers)
 
@@ -333,7 +333,7 @@ def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() ->
     send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
     wire.close()
     servers.nodes.run()
-    assert wire.connection.client.env.limiter.held_bytes > 50_000
+    assert wire.connection.client.env.limiter.buffers.total > 50_000
     wire.connection.evict()
     servers.until(wire.connection.client.is_idle)
     assert 0 == servers.connect().call("EXISTS k")

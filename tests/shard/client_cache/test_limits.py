@@ -22,7 +22,7 @@ def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
     for each in clients:
         each.ask(*[b"%d" % number for number in range(10)])
     totals = node.engine.client_caches.totals
-    assert (40, 160, 26) == (totals.clients, totals.copies, totals.unsent_bytes >> 20)
+    assert (44, 173, 28) == (totals.clients, totals.copies, totals.unsent_bytes >> 20)
     SteppedCachingClient(node, login=polite, authorizer=auth.authorizer).hold(b"large")
 
 

@@ -100,7 +100,9 @@ def test_own_proposals_are_bounded() -> None:
         proposals = Proposals(leader)
         for number in range(1, IN_FLIGHT_MAX + 3):
             proposals.propose(number)
-        assert leader.engine.pending.bytes >= IN_FLIGHT_MAX * REQUEST_OVERHEAD_BYTES, "log entries are filled by it"
+        assert leader.engine.pending.bytes.total >= IN_FLIGHT_MAX * REQUEST_OVERHEAD_BYTES, (
+            "log entries are filled by it"
+        )
         put = nodes.put(leader, b"k")
         refused = [number for number, result in proposals.results.items() if isinstance(result, Overloaded)]
         assert [IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2] == refused

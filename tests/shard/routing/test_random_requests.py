@@ -206,7 +206,7 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     run.check_errors()
     for node in run.nodes:
         requests = node.engine.pending
-        assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
+        assert (0, 0) == (len(requests), requests.bytes.total), f"seed {seed}: node {node.node} leaks"
         assert not any(node.engine.router._parked.values())
         for replica in node.engine.replicas.values():
             assert 0 == len(replica.writes), f"seed {seed}: {replica.writes._proposed}"
@@ -227,7 +227,7 @@ def test_every_request_has_its_reply_after_a_shutdown() -> None:
         for node in run.up():
             requests = node.engine.pending
             node.engine.close()
-            assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
+            assert (0, 0) == (len(requests), requests.bytes.total), f"seed {seed}: node {node.node} leaks"
             for owner, generation, asked in run.asked:
                 if owner is node and generation == node.generation:
                     assert 1 == len(asked.replies), f"seed {seed}: no reply to {asked.request}"

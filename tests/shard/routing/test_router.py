@@ -22,12 +22,12 @@ from raftcache.ids import CATALOG_SHARD, Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
-from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
+from raftcache.shard.request import AGE_UNKNOWN_MS, CallbackSink, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in, slot_of
 from raftcache.statemachine.operations import (
     Command,
     CompareAndSwap,
@@ -648,10 +648,22 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
         nodes.isolate(leader)
         asked = [nodes.put(leader, b"k%d" % n, timeout_ns=300 * NS_PER_MS) for n in range(15)]
         refused = [each for each in asked if each.replies]
-        assert 5 == len(refused)
+        assert 6 == len(refused)
         assert all(isinstance(each.result, Overloaded) for each in refused)
         nodes.tick(5)
         assert all(each.replies for each in asked)
+
+
+def test_one_namespace_leaves_room_for_the_requests_of_another() -> None:
+    """The limit on requests in flight is divided into shares."""
+    nodes = InProcessCluster(3, in_flight_requests_max=8)
+    leader, replies = nodes.lead(), list[Reply]()
+    nodes.isolate(leader)
+    namespaces, deadline_ns = [16] * 9 + [17], leader.clock.monotonic_ns() + 300 * NS_PER_MS
+    requests = [Request(each, Put(b"k", b"", namespace=each), slot_in(each, b"k"), deadline_ns) for each in namespaces]
+    leader.engine.router.submit(requests, CallbackSink(replies.append))
+    nodes.run()
+    assert [16, 16] == [reply.token for reply in replies]
 
 
 # --- Forwarding ---------------------------------------------------------------------------------------------------
@@ -1336,7 +1348,7 @@ def test_clean_shutdown_replies_to_every_waiting_request() -> None:
     assert isinstance(forwarded[0].result, OutcomeUnknown)
     assert isinstance(waiting[0].result, OutcomeUnknown)
     assert all(isinstance(each.result, Unavailable) for each in (forwarded[1], *waiting[1:]))
-    assert (0, 0) == (len(requests), requests.bytes)
+    assert (0, 0) == (len(requests), requests.bytes.total)
 
 
 def test_sink_that_raises_loses_its_own_replies_only() -> None:

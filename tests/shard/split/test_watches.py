@@ -64,7 +64,7 @@ def test_running_watchers_go_on() -> None:
         assert [HIGH_KEY] * 4 == of_one.keys()
         of_all.handler.cancel()
         of_one.handler.cancel()
-    assert [({}, 0)] * 4 == [(node.engine.watches._feeds, node.engine.watches._cursors) for node in nodes]
+    assert [({}, 0)] * 4 == [(node.engine.watches._feeds, node.engine.watches.cursors.total) for node in nodes]
 
 
 @pytest.mark.slow

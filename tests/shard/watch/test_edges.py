@@ -87,13 +87,13 @@ def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
 
 
 def test_one_stream_leaves_watchers_to_others() -> None:
-    """One stream may use four fifths of the node's watchers, and all of them end when it breaks."""
+    """One stream may use seven eighths of the node's watchers, and all of them end when it breaks."""
     nodes = InProcessCluster(1, watch_cursors_max=100)
     node = nodes.lead()
     greedy = Stream(node)
     for number in range(100):
         greedy.ask(number, create=WatchCreate())
-    assert 20 == [response.error.reason for response in greedy.read()].count("OVERLOADED")
+    assert 13 == [response.error.reason for response in greedy.read()].count("OVERLOADED")
     assert watching(node).last.created
     greedy.handler.cancel()
     assert len(node.engine.watches.watchers) > 1

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.errors import IdempotencyKeyReused, RaftCacheError
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
+from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error, share_of
 from raftcache.gateway.grpc.idempotency import IdempotentBatch
 from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
@@ -42,6 +42,7 @@ class Batch:
         "begun_ns",
         "error",
         "idempotent",
+        "is_read",
         "operation_count",
         "remaining",
         "request_bytes",
@@ -73,6 +74,8 @@ class Batch:
         """The total bytes of the values in the results so far."""
         self.response_bytes_max = reply_bytes_max
         """The size of the largest response that the caller accepts, in bytes."""
+        self.is_read = True
+        """Whether no operation so far may change anything."""
         self.idempotent: IdempotentBatch | None = None
         self.error: RaftCacheError | None = None
         """The error with which an `idempotent` batch has failed as a whole, or None."""
@@ -141,6 +144,8 @@ class BatchRunner:
         self._gateway = gateway
         self._peer = peer
         self._on_complete = on_complete
+        self._requests_share = share_of(gateway.batch_requests, peer.login)
+        self._values_share = share_of(gateway.in_flight, peer.login)
         self._sequencer = SlotSequencer(gateway.routes.slot_owners)
         self._stopped = False
         self._queued: deque[_QueuedBatch] = deque()
@@ -160,12 +165,12 @@ class BatchRunner:
 
         Raises: `Overloaded` if unfinished batches hold too much memory. Nothing is queued then.
         """
-        unfinished, bytes_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
-        if unfinished.request_bytes and unfinished.request_bytes + batch.request_bytes > bytes_max:
+        requests, bytes_max = self._requests_share, self._gateway.limits.in_flight_bytes_max
+        if requests.held and not requests.allows(batch.request_bytes, bytes_max):
             raise in_flight_limit_error("batch", bytes_max)
         if operations:
             batch.remaining = len(operations)
-            unfinished.request_bytes += batch.request_bytes
+            requests.add(batch.request_bytes)
             self._queued.append(_QueuedBatch(batch, operations, namespace, deadline_ns))
 
     def flush(self) -> None:
@@ -231,14 +236,14 @@ class BatchRunner:
     def _start_next_operation(self, queued: _QueuedBatch, complete: list[Batch]) -> None:
         """Parses and checks a batch's next operation, and passes it to the sequencer or stores its error."""
         gateway, batch, item = self._gateway, queued.batch, queued.operations.popleft()
-        unfinished, bytes_max = gateway.in_flight, gateway.limits.in_flight_bytes_max
+        requests, bytes_max = self._requests_share, gateway.limits.in_flight_bytes_max
         if not queued.operations:
             self._queued.popleft()
-            unfinished.request_bytes -= batch.request_bytes
+            requests.add(-batch.request_bytes)
         position = batch.operation_count - len(queued.operations) - 1
         result = batch.response.results.add()
         try:
-            if unfinished.request_bytes > 2 * bytes_max:
+            if not requests.allows(0, 2 * bytes_max):
                 raise in_flight_limit_error("operation", bytes_max)
             converter, message = converter_of(
                 parse(kv_pb2.Operation.FromString, item) if isinstance(item, bytes) else item
@@ -254,7 +259,8 @@ class BatchRunner:
             return
         started = _StartedOperation(batch, position, result, request, converter.method, gateway.authorizer.generation)
         self._request_bytes += started.request_bytes
-        unfinished.request_bytes += started.request_bytes
+        requests.add(started.request_bytes)
+        batch.is_read = batch.is_read and not request.operation.may_change()
         request.token = started
         self._sequencer.admit(request)
 
@@ -265,14 +271,14 @@ class BatchRunner:
         complete: list[Batch] = []
         on_reply, hints = self._sequencer.on_reply, self._gateway.routes.leader_hint
         setting_max = self._gateway.limits.batch_reply_bytes_max
-        unfinished, unfinished_max = self._gateway.in_flight, self._gateway.limits.in_flight_bytes_max
+        unfinished, unfinished_max = self._values_share, self._gateway.limits.in_flight_bytes_max
         for reply in replies:
             started: _StartedOperation = reply.token
             if not on_reply(started.slot, reply):
                 continue
             batch, result, operation = started.batch, started.result, started.operation
             self._request_bytes -= started.request_bytes
-            unfinished.request_bytes -= started.request_bytes
+            self._requests_share.add(-started.request_bytes)
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
             if (failure := failure_of(reply)) is not None:
                 if self._maybe_fail_batch(batch, failure):
@@ -286,15 +292,15 @@ class BatchRunner:
                     setting="limits.batch_reply_bytes_max" if by_setting else "",
                 )
                 self._fail(batch, result, too_large, reply.shard)
-            elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
+            elif size and not unfinished.allows(size, unfinished_max) and not operation.writes():
                 self._fail(batch, result, in_flight_limit_error("key", unfinished_max), reply.shard)
-            elif size and unfinished.bytes + size > 2 * unfinished_max:
+            elif size and not unfinished.allows(size, 2 * unfinished_max):
                 # A write cannot simply be repeated to get its result, so it has twice the limit.
                 dropped = result_too_large(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
                 self._fail(batch, result, dropped, reply.shard)
             else:
                 batch.value_bytes += size
-                unfinished.bytes += size
+                unfinished.add(size)
                 self.unfinished_bytes += size
                 if size and batch.value_bytes > SERIALISED_AT_ONCE_BYTES:
                     batch.serialise_result(started.position, operation, reply, hints)
@@ -324,17 +330,15 @@ class BatchRunner:
         """Counts one more result of `batch`, and appends the batch to `complete` after the last."""
         batch.remaining -= 1
         if not batch.remaining:
-            self._gateway.in_flight.bytes -= batch.value_bytes
+            self._values_share.add(-batch.value_bytes)
             self.unfinished_bytes -= batch.value_bytes
             complete.append(batch)
 
     def stop(self) -> None:
         """Abandons all batches because the caller is gone. It drops unsubmitted operations, and ignores later replies."""
         self._stopped = True
-        self._gateway.in_flight.bytes -= self.unfinished_bytes
-        self._gateway.in_flight.request_bytes -= self._request_bytes + sum(
-            [each.batch.request_bytes for each in self._queued]
-        )
+        self._values_share.add(-self.unfinished_bytes)
+        self._requests_share.add(-self._request_bytes - sum([each.batch.request_bytes for each in self._queued]))
         self.unfinished_bytes = self._request_bytes = 0
         self._queued.clear()
         self._sequencer.drop_waiting()

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.gateway import Gateway, share_of
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
 from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stopping_error
 from raftcache.gateway.grpc.server.parsing import parse
@@ -30,6 +30,7 @@ from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
 from raftcache.key_range import prefix_end
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.shares import NO_OWNER, Share
 from raftcache.statemachine.operations import Scan
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.v1 import watch_pb2
@@ -76,9 +77,7 @@ class WatchStream:
         self._peer = call.peer
         self._sink = sink
         self._watchers: dict[int, Watcher] = {}
-        self._cursors: dict[int, int] = {}
-        """The number of cursors (positions in a shard's history) that each open watcher has, by watch id."""
-        self._cursors_total = 0
+        self._share: Share | None = None
         self._unsent_sizes: deque[int] = deque()
         """The size of each response that the transport has not taken yet, in order."""
         self._unsent_bytes = 0
@@ -220,7 +219,6 @@ class WatchStream:
         stopped sending or has lost access.
         """
         self._watchers.pop(watch_id, None)
-        self._cursors_total -= self._cursors.pop(watch_id, 0)
         if not self._watchers and (self._half_closed or self._refusal is not None):
             self._finish(self._refusal)
 
@@ -250,13 +248,18 @@ class WatchStream:
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
             scan.check(gateway.limits)
             selection = self._limit_to_readable(selection)
-            watcher = self._watchers[watch_id] = self._watches().open(
-                selection, sink, position=create.position, progress_ms=create.progress_ms, held=self._cursors_total
+            self._watchers[watch_id] = self._watches().open(
+                selection, sink, position=create.position, progress_ms=create.progress_ms, share=self._cursor_share()
             )
-            self._cursors[watch_id] = len(watcher.cursors)
-            self._cursors_total += len(watcher.cursors)
         except RaftCacheError as error:
             sink.ended(error, "")
+
+    def _cursor_share(self) -> Share:
+        """Returns the user's share of the node's cursors. A stream without a user has a share of its own."""
+        cursors = self._watches().cursors
+        share = share_of(cursors, self._peer.login)
+        self._share = share if share.owner != NO_OWNER else self._share or Share(cursors, id(self))
+        return self._share
 
     def _limit_to_readable(self, selection: WatchFilter) -> WatchFilter:
         """Narrows `selection` to the keys that the client may read. Raises: `PermissionDenied` if there are none."""

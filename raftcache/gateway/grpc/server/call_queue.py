@@ -22,7 +22,7 @@ checked after each. The chunks of one event-loop iteration still share a log ent
 
 
 class CallQueue:
-    """The unary calls that a gRPC server has received and not yet passed to their services. `ClientLimiter.admit_call`
+    """The unary calls that a gRPC server has received and not yet passed to their services. `GrpcCall.admit`
     bounds their number and bytes.
     """
 

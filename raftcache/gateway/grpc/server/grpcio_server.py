@@ -34,6 +34,7 @@ import grpc
 from raftcache.auth.login import Login
 from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import Overloaded
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
@@ -50,7 +51,7 @@ from raftcache.gateway.grpc.server.handlers import (
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache, SignInGate
 from raftcache.gateway.grpc.server.status import as_indefinite
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, UserShares
 from raftcache.net.addresses import format_address
 from raftcache.net.http2.grpc_wire import (
     AUTHORIZATION_FIELD,
@@ -181,7 +182,7 @@ class GrpcioServer:
     def deliver(self, responses: list[CallResponse]) -> None:
         """Passes each response to the coroutine that waits for it, by completing the call's future."""
         for call, response in responses:
-            call.release(self._clients)
+            call.release()
             future = call.token
             assert isinstance(future, asyncio.Future), f"the token of a call came back as {future!r}"
             # A caller that hung up has cancelled its future.
@@ -269,7 +270,8 @@ class GrpcioServer:
 
     async def _run_call(self, call: GrpcCall, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
         """Runs one unary call under the in-flight limits. An exception in the service becomes INTERNAL."""
-        overloaded = call.admit(self._clients)
+        user = self._clients.shares_of(call.peer.login.permissions)
+        overloaded = call.admit(self._clients, user)
         if overloaded is not None:
             return self._gate.limit_status(call.peer.login, overloaded)
         try:
@@ -284,9 +286,9 @@ class GrpcioServer:
             self._clients.on_bug(error)
             return _BUG
         finally:
-            self._clients.in_flight -= 1
+            user.calls.add(-1)
             if call.token is None:  # An awaited method ends with its call. A service holds the message until `deliver`.
-                call.release(self._clients)
+                call.release()
 
     def _make_call(self, method: str, context: _Context) -> GrpcCall:
         """Returns a `GrpcCall` that has no message yet."""
@@ -310,19 +312,20 @@ class GrpcioServer:
 
     def _stream_refusal(self, login: Login) -> ErrorStatus | None:
         """Returns the status for a new stream if the node is at a limit or stopping, and else None."""
-        limits = self._clients.limits
-        if (
-            self._clients.in_flight >= limits.in_flight_requests_max
-            if self._gate.authorizer.is_signed_in(login)
-            else self._anonymous_streams >= limits.connections_max
-        ):
-            return self._gate.limit_status(login, self._clients.overloaded_error())
+        clients = self._clients
+        if self._gate.authorizer.is_signed_in(login):
+            refusal = clients.call_refusal(clients.shares_of(login.permissions))
+        else:
+            is_full = self._anonymous_streams >= clients.limits.connections_max
+            refusal = Overloaded("too many streams have not signed in") if is_full else None
+        if refusal is not None:
+            return self._gate.limit_status(login, refusal)
         return self._handlers.error_status(stopping_error()) if self._stopping else None
 
-    def _count_stream(self, difference: int, *, signed_in: bool) -> None:
-        """Adds `difference` to the node's calls in flight, or to the anonymous streams if the client is not signed in."""
-        if signed_in:
-            self._clients.in_flight += difference
+    def _count_stream(self, difference: int, user: UserShares | None) -> None:
+        """Adds `difference` to the calls of `user`, or to the anonymous streams if the client is not signed in."""
+        if user is not None:
+            user.calls.add(difference)
         else:
             self._anonymous_streams += difference
 
@@ -335,6 +338,7 @@ class GrpcioServer:
             if refusal is not None:
                 await self._abort(context, refusal)
             signed_in = self._gate.authorizer.is_signed_in(call.peer.login)
+            user = self._clients.shares_of(call.peer.login.permissions) if signed_in else None
             stream = _GrpcioStreamSink(self._unsent)
             try:
                 handler = service.open(call, stream)
@@ -342,7 +346,7 @@ class GrpcioServer:
                 self._clients.on_bug(error)
                 await self._abort(context, _BUG)
             self._streams.add(handler)
-            self._count_stream(1, signed_in=signed_in)
+            self._count_stream(1, user)
             # The one task outside of a TaskGroup: a generator must not hold a group open across a `yield`. It is named,
             # held here, and ends with the stream in every case.
             reading = stream.read(self._when_ready(requests, call), handler, self._clients.on_bug)
@@ -364,7 +368,7 @@ class GrpcioServer:
             finally:
                 cut_off()
                 self._streams.discard(handler)
-                self._count_stream(-1, signed_in=signed_in)
+                self._count_stream(-1, user)
             if stream.error_status is not None:
                 await self._abort(context, stream.error_status)
 

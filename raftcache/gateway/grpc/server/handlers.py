@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol
 from raftcache.auth.authorizer import Authorizer
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.listener import ClientLimiter
+from raftcache.gateway.listener import ClientLimiter, UserShares
 from raftcache.net.http2.grpc_wire import ErrorStatus as ErrorStatus  # part of the contract: handlers make them
 
 STREAMS_MAX: Final = 1_000
@@ -57,21 +57,27 @@ class GrpcCall:
     """Whether the call has an idempotency key, and an earlier attempt may have taken effect. None of its errors is then
     definite.
     """
-    counted_bytes: int = 0
-    """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
+    is_read: bool = False
+    """Whether the service has found that the call changes nothing. The server may then drop a large response for which
+    it has no memory, and submit the call again later.
+    """
+    user: UserShares | None = None
+    """The user for whom the request's bytes count until its service has responded."""
 
-    def admit(self, limiter: ClientLimiter) -> Overloaded | None:
+    def admit(self, limiter: ClientLimiter, user: UserShares) -> Overloaded | None:
         """Counts this unary call and its bytes as in flight, or returns the error that refuses it."""
-        size = len(self.message)
-        overloaded = limiter.admit_call(size)
+        overloaded = limiter.call_refusal(user, size=len(self.message))
         if overloaded is None:
-            self.counted_bytes = size
+            self.user = user
+            user.calls.add(1)
+            user.requests.add(len(self.message))
         return overloaded
 
-    def release(self, limiter: ClientLimiter) -> None:
-        """Stops counting the request's bytes in `limiter`, because no service holds it. A second call does nothing."""
-        limiter.request_bytes -= self.counted_bytes
-        self.counted_bytes = 0
+    def release(self) -> None:
+        """Stops counting the request's bytes, because no service holds it. A second call does nothing."""
+        if self.user is not None:
+            self.user.requests.add(-len(self.message))
+            self.user = None
 
 
 CallResponse = tuple[GrpcCall, bytes | ErrorStatus]

@@ -9,15 +9,15 @@ Rules of this file:
   `GrpcCall`.
 - A call is *finished* once it has its response or was reset. After that it ignores everything.
 - A request that arrives whole in one frame, as most do, is never buffered.
-
-A call that expects a message larger than its stream's window asks its connection for more; see
-`GrpcConnection.request_window`.
+- A message larger than `STREAM_WINDOW` waits in its client until it has a `Reservation`. So does a read whose response
+  does not fit into memory: it runs again then.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.auth.login import Login
@@ -26,7 +26,9 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
 from raftcache.gateway.grpc.server.status import as_indefinite
+from raftcache.gateway.reservations import Reservation
 from raftcache.net.http2 import grpc_wire
+from raftcache.net.http2.frames import PADDING_BYTES_MAX
 from raftcache.net.http2.grpc_timeout import NO_TIMEOUT
 from raftcache.net.http2.grpc_wire import (
     INTERNAL,
@@ -42,6 +44,10 @@ if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import MethodRoute
     from raftcache.net.http2.stream import Http2Stream
 
+STREAM_WINDOW: Final = 64 << 10
+"""The initial flow-control window of a stream: the bytes that a client may send before the server knows the message's
+length. 1,000 streams can thus buffer up to 64 MiB.
+"""
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
 """The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
@@ -73,17 +79,19 @@ class Http2Call:
     """The base class of a gRPC call on an HTTP/2 stream. It implements `Peer`."""
 
     __slots__ = (
+        "_is_window_open",
         "connection",
         "expires_ns",
         "finished",
         "head",
         "login",
         "reader",
-        "reserved_bytes",
+        "reservation",
         "route",
         "started_ns",
         "stream",
         "submitted",
+        "user",
     )
 
     def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
@@ -101,8 +109,11 @@ class Http2Call:
         self.submitted = False
         """Whether the complete request was admitted and queued for its service."""
         self.reader: MessageReader | None = None
-        self.reserved_bytes = 0
-        """The bytes reserved for this call's large message: 0 for none, and -1 while it waits for a reservation."""
+        self.user = connection.server.clients.shares_of(target.login.permissions)
+        self.reservation: Reservation | None = None
+        """The memory for the call's large request or response. Invariant: `connection.reservations` has it too."""
+        self._is_window_open = False
+        """Whether the client may send all of the large message that is arriving."""
 
     @property
     def address(self) -> str:
@@ -166,13 +177,35 @@ class Http2Call:
         trailers = grpc_wire.trailers_of(as_indefinite(error_status) if self.is_retry else error_status)
         self.connection.http2.sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD + trailers, end=True)
 
+    def open_window(self) -> None:
+        """Lets the client send the rest of its next message, for which a large one must first get a reservation."""
+        reader, http2 = self.reader, self.connection.http2
+        if reader is None or self._is_window_open:
+            return
+        if reader.missing <= STREAM_WINDOW:
+            http2.open_window(self.stream, max(reader.missing, STREAM_WINDOW - reader.buffered))
+        elif self.reserve(reader.buffered + reader.missing, self.open_window):
+            self._is_window_open = True
+            http2.open_window(self.stream, reader.missing + PADDING_BYTES_MAX, at_once=True)
+            self.connection.server.schedule_flush(self.connection)
+
+    def reserve(self, size: int, resume: Callable[[], None]) -> bool:
+        """Returns whether the call has `size` bytes of memory. If not, `resume` is called when it has."""
+        if self.reservation is None:
+            self.reservation = self.connection.server.clients.new_reservation(self.user)
+            self.connection.reservations[self] = self.reservation
+        return self.reservation.grow(size, partial(self.connection.server.call_soon, resume))
+
+    def release_reservation(self) -> None:
+        if self.reservation is not None:
+            self.reservation, self._is_window_open = None, False
+            self.connection.reservations.pop(self).release()
+
     def release(self) -> None:
-        """Frees the call's buffered request bytes, and cancels any memory reservation for its large message."""
+        """Frees the call's buffered request bytes."""
         if self.reader is not None:
             self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
-        if self.reserved_bytes:
-            self.connection.release(self)
 
 
 class RefusedCall(Http2Call):
@@ -271,7 +304,7 @@ class UnaryCall(Http2Call):
         try:
             reader = self.feed(data)
             if not ended:
-                self.connection.request_window(self, reader.missing)
+                self.open_window()
                 return
             held = reader.buffered
             message = reader.next()
@@ -291,7 +324,7 @@ class UnaryCall(Http2Call):
             # However long the node pauses, the call must end before its key can expire.
             deadline_ns = min(deadline_ns, self.expires_ns)
         call = GrpcCall(self.head.method, message, deadline_ns, self, self, self.stream.idempotency_key, self.is_retry)
-        overloaded = call.admit(server.clients)
+        overloaded = call.admit(server.clients, self.user)
         if overloaded is not None:
             self.fail(server.gate.limit_status(self.login, overloaded))
             return
@@ -305,6 +338,21 @@ class UnaryCall(Http2Call):
         if not calls:
             self.connection.server.schedule()
         calls.append(call)
+
+    def reserve_for_response(self, read: GrpcCall, size: int) -> bool:
+        """Returns whether a response of `size` bytes may be sent now. If not, `read` is dispatched again later."""
+        clients = self.connection.server.clients
+        return clients.try_charge(self.connection, size) or self.reserve(size, partial(self._dispatch_again, read))
+
+    def _dispatch_again(self, read: GrpcCall) -> None:
+        if not self.finished:
+            self.dispatch(read)
+
+    def on_response(self) -> None:
+        """Marks the call as finished. The connection releases its reservation when the response has left."""
+        self.finished = True
+        self.stream.call = None
+        self.user.calls.add(-1)
 
     def fail(self, error_status: ErrorStatus) -> None:
         """Ends the call with an error status from the server itself, without waiting for the service."""
@@ -331,8 +379,9 @@ class UnaryCall(Http2Call):
             # A call and its stream refer to each other: this frees them without the garbage collector.
             self.stream.call = None
             self.release()
+            self.release_reservation()
             if self.submitted:
-                self.connection.server.clients.in_flight -= 1
+                self.user.calls.add(-1)
 
     def expire(self) -> None:
         """Fails with DEADLINE_EXCEEDED, whose message says whether the request may have taken effect."""
@@ -354,7 +403,7 @@ class AwaitedCall(UnaryCall):
         # No TaskGroup, because no coroutine lives as long as the server. The task is named, held here, and ends with
         # the call.
         self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
-        self._task.add_done_callback(lambda _: call.release(self.connection.server.clients))
+        self._task.add_done_callback(lambda _: call.release())
 
     async def _run(self, call: GrpcCall) -> None:
         """Awaits the method and sends its response. An exception is reported as a bug, and becomes INTERNAL."""
@@ -417,11 +466,9 @@ class StreamCall(Http2Call):
                 self._handler.cancel()
 
     def _count(self, difference: int) -> None:
-        """Adds `difference` to the node's count of calls in flight or, if the client was not signed in, to the
-        connection's count of anonymous streams.
-        """
+        """Adds `difference` to the user's calls, or to the connection's anonymous streams."""
         if self._signed_in:
-            self.connection.server.clients.in_flight += difference
+            self.user.calls.add(difference)
         else:
             self.connection.anonymous_streams += difference
 
@@ -496,8 +543,7 @@ class StreamCall(Http2Call):
             if message is None:
                 break
             self.connection.buffered_bytes -= held - reader.buffered
-            if self.reserved_bytes:
-                self.connection.release(self)
+            self.release_reservation()
             handler.receive([message])
         if self.finished:
             return
@@ -508,7 +554,7 @@ class StreamCall(Http2Call):
                 self._half_close_reported = True
                 handler.half_close()
         elif handler.reading:
-            self.connection.request_window(self, reader.missing)
+            self.open_window()
 
     def on_reset(self) -> None:
         self._end()
@@ -570,6 +616,7 @@ class StreamCall(Http2Call):
             self.finished = True
             self.stream.call = None
             self.release()
+            self.release_reservation()
             self._count(-1)
             if self._handler is not None:
                 self._handler.cancel()

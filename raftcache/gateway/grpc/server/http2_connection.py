@@ -9,7 +9,7 @@ Rules of this file:
 - There is at most one write per `data_received` and per event-loop iteration, however many calls it carries.
 - Back-pressure: while the transport's write buffer is full, nothing is read. If only a flow-control window is closed,
   reading continues, because the WINDOW_UPDATE must get through.
-- A connection's memory is bounded: `STREAM_WINDOW` per stream, `RESERVED_BYTES_MAX` more for large messages, and
+- A connection's memory is bounded: `STREAM_WINDOW` per stream, its reservations for large messages, and
   `UNSENT_BYTES_MAX` for responses.
 - A call is signed in by its headers, before its request is read. A connection is *anonymous* until one of its calls has
   signed in. Everything that it holds is counted, and it is the first to be closed when the node reaches a limit.
@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, assert_never
 
@@ -28,6 +27,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import (
+    STREAM_WINDOW,
     AwaitedCall,
     CallTarget,
     Http2Call,
@@ -38,8 +38,9 @@ from raftcache.gateway.grpc.server.http2_calls import (
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
+from raftcache.gateway.reservations import Reservation
 from raftcache.net.addresses import format_address, host_of
-from raftcache.net.http2 import frames, grpc_wire
+from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
 from raftcache.net.http2.grpc_wire import authorization_of, parse_request_head
@@ -61,14 +62,6 @@ from raftcache.time_budget import SharedBudget
 if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 
-STREAM_WINDOW: Final = 64 << 10
-"""The initial flow-control window of a stream: the bytes that a client may send before the server knows the message's
-length. 1,000 streams can thus buffer up to 64 MiB.
-"""
-RESERVED_BYTES_MAX: Final = 32 << 20
-"""The bytes that one connection may reserve for request messages larger than `STREAM_WINDOW`. Further large messages
-wait, with their first 64 KiB buffered.
-"""
 UNSENT_BYTES_MAX: Final = 128 << 20
 """The most bytes of responses that may wait on one connection for a client that does not read them. With the default
 `limits.batch_reply_bytes_max`, four responses of the maximum size fit.
@@ -116,11 +109,7 @@ _NOT_REDIS: Final = (
 
 
 class GrpcConnection(asyncio.Protocol):
-    """One client's HTTP/2 connection. It turns received bytes into gRPC calls, and writes their responses.
-
-    It is *anonymous* while its client still has to sign in. A request message larger than `STREAM_WINDOW` needs a
-    *reservation* of memory before the client may send all of it.
-    """
+    """One client's HTTP/2 connection. It turns received bytes into gRPC calls, and writes their responses."""
 
     def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
         self.server = server
@@ -134,6 +123,10 @@ class GrpcConnection(asyncio.Protocol):
         """The bytes of request messages that are incomplete, or that their handler does not accept yet."""
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
+        self.user = server.clients.nobody
+        """The first user who has signed in on this connection."""
+        self.reservations: dict[Http2Call, Reservation] = {}
+        """The reservations of the calls that have not ended, or whose responses have not left."""
         self.address = "?"
         self.login: Login | None = None
         """The credentials of the latest call on this connection, or None before the first."""
@@ -161,9 +154,8 @@ class GrpcConnection(asyncio.Protocol):
         """Received bytes that wait to be parsed in a later event loop iteration."""
         self._writable = True
         self._checked_ns = 0
-        self._reserved_bytes = 0
-        self._waiting_for_window: deque[Http2Call] = deque()
-        """The calls that wait for a reservation for their large request message, in order."""
+        self._moved = 0, 0
+        """The bytes in the buffers at the last check of timeouts, and when that number last changed."""
         self._ping_sent_ns = 0
         self._idle_at_goaway = False
         """Whether no call was open when the node sent GOAWAY."""
@@ -195,10 +187,12 @@ class GrpcConnection(asyncio.Protocol):
             return
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
         self._certificate_names = self._listener.certificate_names(transport)
-        if not self._authorizer.is_signed_in(self._login_of(b"")):
-            self._anonymous = True
-            if self._limit_error is None:
-                self.server.clients.anonymous.add(self, host_of(self.address))
+        clients, login = self.server.clients, self._login_of(b"")
+        self._anonymous = not self._authorizer.is_signed_in(login)
+        if self._limit_error is None:
+            clients.anonymous.add(self, host_of(self.address))
+            if not self._anonymous:
+                clients.assign(self, clients.shares_of(login.permissions))
 
     def data_received(self, data: bytes) -> None:
         """Parses HTTP/2. A Redis client on this port gets a Redis error that explains its mistake."""
@@ -272,6 +266,8 @@ class GrpcConnection(asyncio.Protocol):
         """Cancels all calls of the closed connection, and removes it from its listener."""
         self._transport, self._unparsed = None, b""
         self._on_events(self.http2.end(0, ""))
+        for call in list(self.reservations):
+            call.release_reservation()
         self._listener.unregister(self)
 
     def flush(self) -> None:
@@ -283,17 +279,18 @@ class GrpcConnection(asyncio.Protocol):
             return
         while data := sender.data_to_send():
             transport.write(data)
+        overdraft_bytes = self._release_sent() if self.reservations else 0
         if sender.taken:
             self.server.schedule_flush(self)
         closes = not self._accepting and not self.http2.streams
         if closes:
             self._unparsed = b""
-        held = self.buffered_bytes + len(self._unparsed) + sender.unsent
+        held = max(0, self.buffered_bytes + len(self._unparsed) + sender.unsent - overdraft_bytes)
         if self._anonymous:
             held += len(self.http2.streams) * ANONYMOUS_CALL_BYTES + transport.get_write_buffer_size()
         if held != self.held_bytes:
             difference, self.held_bytes = held - self.held_bytes, held
-            self.server.clients.charge(difference)
+            self.server.clients.charge(self.user, difference)
         if closes:
             self._half_close(transport)
 
@@ -378,9 +375,10 @@ class GrpcConnection(asyncio.Protocol):
         """Returns the status with which a new call is refused before its request is read, or None to accept it."""
         server, head, route, login = self.server, target.head, target.route, target.login
         signed_in = self._authorizer.is_signed_in(login)
-        if signed_in and self._anonymous:
+        user = server.clients.shares_of(login.permissions)
+        is_new = self._anonymous or (self.user is server.clients.nobody and user is not self.user)
+        if signed_in and is_new and self._limit_error is None and server.clients.assign(self, user):
             self._anonymous = False
-            server.clients.anonymous.discard(self)
         if head.error is not None:
             return head.error
         if self._limit_error is not None:
@@ -394,8 +392,8 @@ class GrpcConnection(asyncio.Protocol):
         if not signed_in and self.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
             message = f"a connection may have {ANONYMOUS_STREAMS_MAX} streams open without signing in"
             return server.handlers.error_status(Overloaded(message))
-        if signed_in and server.clients.in_flight >= server.clients.limits.in_flight_requests_max:
-            return server.handlers.error_status(server.clients.overloaded_error())
+        if signed_in and (overloaded := server.clients.call_refusal(user)) is not None:
+            return server.handlers.error_status(overloaded)
         return server.handlers.error_status(stopping_error()) if self._listener.stopping else None
 
     # --- Signing in ---------------------------------------------------------------------------------------------------
@@ -425,50 +423,27 @@ class GrpcConnection(asyncio.Protocol):
         if call.login in self._parked:
             self._parked[call.login].pop(call, None)
 
-    # --- Reservations for large messages ------------------------------------------------------------------------------
+    # --- Memory -------------------------------------------------------------------------------------------------------
 
-    def request_window(self, call: Http2Call, missing: int) -> None:
-        """Opens the stream's flow-control window for the `missing` bytes of its next message.
+    def _release_sent(self) -> int:
+        """Releases the reservations of the responses that have left. Returns the size of the overdraft, if it is here."""
+        for call in [each for each in self.reservations if each.finished and not each.stream.queue]:
+            call.release_reservation()
+        return sum([each.size for each in self.reservations.values() if each.is_overdraft()])
 
-        Up to `STREAM_WINDOW` is always granted. A larger message must reserve all its bytes, and waits in line until
-        enough are free.
+    def _revoke_stalled_overdraft(self, now_ns: int) -> None:
+        """Takes the overdraft from a call whose client is too slow. If the whole connection stands still, it is evicted,
+        because each of its waiting calls would hold the others up again.
         """
-        if call.reserved_bytes:
-            return
-        if missing <= STREAM_WINDOW:
-            self.http2.open_window(
-                call.stream, max(missing, STREAM_WINDOW - call.reader.buffered if call.reader else 0)
-            )
-        elif self._waiting_for_window or not self._can_reserve(missing):
-            self._waiting_for_window.append(call)
-            call.reserved_bytes = -1
-        else:
-            self._reserve(call, missing)
-
-    def release(self, call: Http2Call) -> None:
-        """Cancels the granted or pending reservation of `call`, and grants the pending reservations that now fit."""
-        if call.reserved_bytes < 0:
-            self._waiting_for_window.remove(call)
-        else:
-            self._reserved_bytes -= call.reserved_bytes
-        call.reserved_bytes = 0
-        while self._waiting_for_window:
-            waiting = self._waiting_for_window[0]
-            assert waiting.reader is not None, "a call that waits has the beginning of its message"
-            missing = waiting.reader.missing
-            if not self._can_reserve(missing):
-                break
-            self._reserve(self._waiting_for_window.popleft(), missing)
-
-    def _can_reserve(self, missing: int) -> bool:
-        """Returns whether `missing` more bytes may be reserved. Any size fits while nothing else is reserved."""
-        return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
-
-    def _reserve(self, call: Http2Call, missing: int) -> None:
-        """Reserves `missing` bytes for the call, and opens its flow-control window by that much."""
-        call.reserved_bytes = missing
-        self._reserved_bytes += missing
-        self.http2.open_window(call.stream, missing + frames.PADDING_BYTES_MAX, at_once=True)
+        if self._moved[0] != self.buffered_bytes + self.http2.sender.unsent:
+            self._moved = self.buffered_bytes + self.http2.sender.unsent, now_ns
+        for call, reservation in [each for each in self.reservations.items() if each[1].is_overdraft()]:
+            received = 0 if call.reader is None else call.reader.buffered
+            sent = reservation.size - sum([len(chunk) for chunk in call.stream.queue or ()]) if call.finished else 0
+            if reservation.maybe_revoke(now_ns, received + sent, awaits_client=call.finished or not call.submitted):
+                self.server.schedule_flush(self)
+                if now_ns - self._moved[1] > NS_PER_SECOND // 2:
+                    self.evict()
 
     @property
     def is_full(self) -> bool:
@@ -498,6 +473,7 @@ class GrpcConnection(asyncio.Protocol):
         """
         if self.http2.streams:
             self._expire(now_ns)
+            self._revoke_stalled_overdraft(now_ns)
         elif self._ignores_goaway(now_ns):
             self._accept_no_more()
             self.flush()

@@ -29,6 +29,7 @@ from raftcache.gateway.grpc.server.http2_calls import StreamCall, UnaryCall
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
 from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
@@ -61,9 +62,9 @@ class Http2GrpcServer:
         self.message_bytes_max = message_bytes_max
         self.gate = SignInGate(handlers)
         self._queue = CallQueue(handlers, clients, self, self.schedule)
-        self.budget = SharedBudget(self.clock, self._call_soon)
+        self.budget = SharedBudget(self.clock, self.call_soon)
         """The time that all connections and streams together may spend on received data in one event loop iteration."""
-        self.anonymous_budget = SharedBudget(self.clock, self._call_soon, ANONYMOUS_BUDGET_NS)
+        self.anonymous_budget = SharedBudget(self.clock, self.call_soon, ANONYMOUS_BUDGET_NS)
         """The budget that replaces `budget` for the connections that have not signed in."""
         self.routes = self._all_routes()
         self.unknown_route = MethodRoute("unknown")
@@ -115,9 +116,9 @@ class Http2GrpcServer:
         """Makes sure that the batched work runs at the end of this event-loop iteration."""
         if not self._scheduled:
             self._scheduled = True
-            self._call_soon(self._run_scheduled)
+            self.call_soon(self._run_scheduled)
 
-    def _call_soon(self, function: Callable[[], None]) -> None:
+    def call_soon(self, function: Callable[[], None]) -> None:
         assert self._loop is not None, "there is nothing to do without a connection"
         self._loop.call_soon(function)
 
@@ -148,16 +149,17 @@ class Http2GrpcServer:
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
         connections: dict[GrpcConnection, None] = {}
         for each, response in responses:
-            each.release(clients)
+            each.release()
             call = each.token
             assert isinstance(call, UnaryCall), f"the token of a call came back as {call!r}"
             if call.finished:
                 continue
-            call.finished = True
-            clients.in_flight -= 1
+            size = 0 if isinstance(response, ErrorStatus) else len(response)
+            if size > SMALL_CALL_BYTES and each.is_read and not call.reserve_for_response(each, size):
+                continue
             connection, stream = call.connection, call.stream
             connections[connection] = None
-            stream.call = None
+            call.on_response()
             if not isinstance(response, ErrorStatus) and connection.is_full:
                 response = connection.full_error_status()
             if isinstance(response, ErrorStatus):

@@ -238,9 +238,8 @@ class _BlockedCommand(BlockingCommand):
     def _set_waiting(self, change: int) -> None:
         """Counts the client as blocked instead of in flight if `change` is 1, and the reverse if it is -1."""
         self.is_waiting = change > 0
-        limiter = self._owner.env.limiter
-        limiter.in_flight -= change
-        limiter.blocked += change
+        self._pending.count_in_flight(-change)
+        self._owner.env.limiter.blocked += change
         self.client.charge(change * WAITED_KEY_BYTES * len(self.call.keys))
 
     def sleep(self) -> None:

@@ -102,7 +102,6 @@ class RedisClient(ClientState):
         start_blocking: Callable[["RedisClient", CommandCall, Wait, PendingReply], None],
     ) -> None:
         super().__init__(services.env, connection, number)
-        settings, limits = services.env.settings, services.env.limiter.limits
         self.services = services
         self.slot_queues = SlotQueues(dispatcher)
         self.tracker: Tracker = dispatcher.tracker
@@ -115,7 +114,7 @@ class RedisClient(ClientState):
         self.mode = "standalone"
         """The kind of port to which the client is connected: `standalone` or `cluster`."""
         self.table = table
-        self.strict: bool = settings.strict_multi
+        self.strict: bool = services.env.settings.strict_multi
         """Whether EXEC refuses a transaction that cannot be atomic as a whole, such as one over several slots."""
         self.filters: list[Callable[[RedisClient, CommandCall], None]] = []
         """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
@@ -129,14 +128,7 @@ class RedisClient(ClientState):
         """Until this time, a command fails at once instead of waiting for an unknown database."""
         self._running_count = 0
         """The number of started commands that have no reply yet."""
-        self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_requests_max // 2
-        """While the node has this many calls in flight, the client runs one command at a time. So pipelines slow down
-        instead of being refused.
-        """
-        self._throttle_bytes: int = limits.in_flight_bytes_max // 4
-        """While all connections together hold this many bytes, the client runs one command at a time. So pipelines slow
-        down instead of being disconnected.
-        """
+        self._is_ordered: bool = services.env.settings.strict_order
         self._exclusive: PendingReply | None = None
         """The pending reply of the command that runs exclusively, or waits to do so."""
         self._waiting_count = 0
@@ -220,11 +212,13 @@ class RedisClient(ClientState):
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Returns whether the client may start another command now."""
-        limiter = self.env.limiter
+        """Returns whether the client may start another command now. It runs one at a time while its user has half of
+        the calls that it may have, or is short of memory. So pipelines slow down instead of being refused.
+        """
         if self._running_count and (
-            limiter.in_flight >= self._throttle_calls
-            or (limiter.held_bytes >= self._throttle_bytes and not self.connection.permit_ends_ns)
+            self._is_ordered
+            or self._has_part_of_calls(2)
+            or self.connection.is_throttled()
             or self.held_bytes > PIPELINE_BYTES_MAX
         ):
             return False
@@ -233,11 +227,24 @@ class RedisClient(ClientState):
         return len(self._pending) < IN_FLIGHT_MAX or (
             len(self._pending) - self._light_count < IN_FLIGHT_MAX
             and max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
-            # Deep pipelines must not bring the node to the point at which it throttles everybody.
-            and limiter.in_flight < self._throttle_calls // 2
+            # Deep pipelines must not bring the user to the point at which all its clients are throttled.
+            and not self._has_part_of_calls(4)
             # Commands in flight have about the same deadline, which so many reads from the disk could miss.
             and not self.env.node.env.prefetcher.cold_seconds
         )
+
+    def _has_part_of_calls(self, divisor: int) -> bool:
+        calls = self.connection.user.calls
+        return calls.held >= calls.allowance(self.env.limiter.limits.in_flight_requests_max) // divisor
+
+    def check_load(self) -> None:
+        """Raises `Overloaded` if the client's user has more than its share of the calls, or holds much of their memory when that has run out."""
+        gateway, user = self.env.gateway, self.connection.user
+        if (overloaded := self.env.limiter.call_refusal(user, calls=0)) is not None:
+            raise overloaded
+        in_flight, bytes_max = gateway.in_flight, gateway.limits.in_flight_bytes_max
+        if in_flight.total > bytes_max and in_flight.share_of(user.id, user.is_admin).held > bytes_max // 8:
+            raise Overloaded("requests in flight have reached their memory limit")
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> PendingReply:
         """Starts the client's next command. Its reply or error comes from `take_replies` later."""
@@ -382,7 +389,7 @@ class RedisClient(ClientState):
 
     def _validate(self, command: RedisCommand[Any], arguments: list[bytes]) -> CommandCall:
         """Checks a command's arguments, the user's rights and the load. Raises: `CommandError`, `RaftCacheError`."""
-        gateway, limiter, on_accepted = self.env.gateway, self.env.limiter, command.on_accepted
+        gateway, on_accepted = self.env.gateway, command.on_accepted
         if command.rewrite is not None:
             arguments = command.parser.call(command.rewrite, arguments, self)
             command = self.table.find(arguments)
@@ -394,10 +401,8 @@ class RedisClient(ClientState):
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
         # queued.
-        if command.serve is None and limiter.in_flight > limiter.limits.in_flight_requests_max:
-            raise limiter.overloaded_error()
-        if command.serve is None and gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            raise Overloaded("requests in flight have reached their memory limit")
+        if command.serve is None:
+            self.check_load()
         if on_accepted is not None:
             command.parser.call(on_accepted, arguments, self)
         return call
@@ -491,7 +496,8 @@ class RedisClient(ClientState):
         pending.silent, self._skips_reply = self._replies_off or self._skips_reply, False
         self._pending.append(pending)
         self._running_count += 1
-        self.env.limiter.in_flight += 1
+        pending.calls = self.connection.user.calls
+        pending.count_in_flight(1)
         self.held_bytes += request_bytes
         return pending
 
@@ -507,7 +513,7 @@ class RedisClient(ClientState):
         pending.reply = reply
         self.reply_bytes += len(reply)
         self._running_count -= 1
-        self.env.limiter.in_flight -= 1
+        pending.count_in_flight(-1)
         self.charge(len(reply) - pending.request_bytes)
         if self._publishers:
             self._publishers.discard(pending)

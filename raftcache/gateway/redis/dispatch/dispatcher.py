@@ -25,6 +25,7 @@ from raftcache.errors import (
     Contended,
     DatabaseKindChanged,
     DeadlineExpired,
+    MemoryShort,
     NamespaceNotFound,
     OutcomeUnknown,
     Overloaded,
@@ -39,7 +40,13 @@ from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
-from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.slot_request import (
+    NO_REPLY_MEMORY,
+    GatewaySession,
+    Sender,
+    SenderContext,
+    SlotRequest,
+)
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
 from raftcache.gateway.redis.execution.executor import CallExecutor
@@ -157,6 +164,8 @@ class Dispatcher(SenderContext):
                 continue
             slot_request.operation = None
             try:
+                if slot_request.must_drop_reply(slot_request.dropped_reply_bytes):
+                    raise MemoryShort(NO_REPLY_MEMORY)
                 if slot_request.client.namespace != name:
                     self.env.node.require_engine()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
@@ -405,7 +414,7 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     if isinstance(error, Contended):
         return slot_request.in_doubt or len(slot_request.parts()) == 1
     if isinstance(error, (StorageFull, Overloaded)):
-        return slot_request.in_doubt
+        return slot_request.in_doubt or isinstance(error, MemoryShort)
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
 
 

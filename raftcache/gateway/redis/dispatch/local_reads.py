@@ -16,10 +16,9 @@ from collections import deque
 from functools import partial
 from typing import Final
 
-from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
-from raftcache.gateway.listener import SMALL_CALL_BYTES
+from raftcache.errors import MemoryShort, NotCached, NotLeader, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
-from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
@@ -27,6 +26,7 @@ from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
@@ -138,6 +138,8 @@ class LocalReads:
             try:
                 for part in parts:
                     replies = self._run(reader, read, part)
+                    if read.must_drop_reply(len(replies[0]) if len(replies) == 1 else sum(map(len, replies))):
+                        raise MemoryShort(NO_REPLY_MEMORY)
                     part.succeed(replies)
                     served += 1
                     is_cheap = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
@@ -211,7 +213,7 @@ class LocalReads:
         gateway, call = self._env.gateway, LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
         if self._view is not None:
             self._view.meter.close()
-        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(gateway, 0), gateway.limits)
+        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(gateway, call.user, 0), gateway.limits)
         return view
 
     def _drop_reader(self) -> None:
@@ -228,8 +230,8 @@ class LocalReads:
             self._env.node.env.prefetcher.wait(partial(self._make_ready, read, read_index, restarts + 1), deadline_ns)
         elif isinstance(error, NotCached) and read.is_bulk and len(read.parts()) > 1:
             self._context.on_error(read, error)  # Its parts return in smaller groups, each with a deadline of its own.
-        elif isinstance(error, (NotLeader, Unavailable)):
-            self._on_response(read, error)
+        elif isinstance(error, (NotLeader, Unavailable, MemoryShort)):
+            self._on_response(read, error.with_traceback(None))  # The traceback holds the replies.
         else:
             call = LEADER_CALL_SENDER.build_call(self._context, read, deadline_ns, None)
             self._executor.start(call, partial(self._on_response, read), read_index)

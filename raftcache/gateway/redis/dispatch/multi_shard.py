@@ -43,7 +43,7 @@ def start_fanout(
         except CommandError as refusal:
             return refusal
 
-    Fanout(client.env.gateway, rounds, _RetryTransient(client, timeout_ms, done)).attempt()
+    Fanout(client.env.gateway, client.connection.login, rounds, _RetryTransient(client, timeout_ms, done)).attempt()
 
 
 def fan_out_with_known_slots(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:

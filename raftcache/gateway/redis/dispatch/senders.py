@@ -18,6 +18,7 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     InvalidRequest,
+    MemoryShort,
     NamespaceNotFound,
     OutcomeUnknown,
     PutResultsDiffer,
@@ -26,7 +27,7 @@ from raftcache.errors import (
     RecallPending,
 )
 from raftcache.gateway.gateway import failure_of
-from raftcache.gateway.redis.dispatch.slot_request import Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
@@ -83,6 +84,9 @@ class FastPathSender(Sender):
             return
         if request.writes and not request.small_reply:
             context.record_reply_size(request, result_bytes(result))
+        elif not request.writes and request.must_drop_reply(result_bytes(result)):
+            context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
+            return
         context.succeed(request, [_fast_path_reply(context, request, result)])
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:
@@ -243,6 +247,9 @@ class LeaderCallSender(Sender):
 
     def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
         """Completes `request` with the leader's encoded `LeaderResult`, and publishes its scripts' messages."""
+        if request.must_drop_reply(len(response)):
+            context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
+            return
         context.record_reply_size(request, len(response))
         result = LEADER_RESULT.decode(response)
         if result.refusal:

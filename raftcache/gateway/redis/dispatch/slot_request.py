@@ -18,6 +18,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
+from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.ids import ShardId, Slot
 from raftcache.node.replica_reader import ReadIndex
 from raftcache.shard.request import Consistency, Reply, Request
@@ -25,6 +26,8 @@ from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 
 MERGED_MAX: Final = 1024
 """The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
+
+NO_REPLY_MEMORY: Final = "other large calls of this user hold the memory for the reply (limits.in_flight_bytes_max)"
 
 
 class GatewaySession:
@@ -146,6 +149,8 @@ class SlotRequest:
         """The operation that was built from `fast_path` when the request was last routed, or None."""
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
+        self.dropped_reply_bytes = 0
+        """The size of the last large reply to this read, for which the next attempt needs memory, or 0."""
         self.small_reply = False
         """Whether this write's reply is sure to be small, regardless of the stored data."""
         self.session: GatewaySession | None = None
@@ -156,6 +161,15 @@ class SlotRequest:
         """
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
+
+    def must_drop_reply(self, size: int) -> bool:
+        """Returns whether this read must wait and run again, because its client has no memory for a reply of `size`
+        bytes. A write cannot run again, so its reply is always accepted.
+        """
+        if size <= SMALL_CALL_BYTES or self.writes or self.is_blocking():
+            return False
+        self.dropped_reply_bytes = size
+        return not self.client.connection.reserve_for_reply(size)
 
     def continue_in_doubt_as(self, parts: list["SlotRequest"]) -> None:
         """Replaces this merged write, whose outcome is unknown, with its `parts`. Each part takes over one of the

@@ -19,7 +19,8 @@ Rules of this file:
   become replies.
 - A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
-- A call that waits for the disk may be overtaken (`cold_calls`). A connection has one call per slot in flight.
+- A call that outgrows its `Reservation` gives its memory back, and begins again when it is granted twice as much.
+- A call that waits for the disk or for memory may be overtaken (`cold_calls`). A connection has one call per slot in flight.
 - A retried call gets `WrongShard` only from the log, because its sender concludes that no attempt has taken effect.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
@@ -36,10 +37,10 @@ from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
     KeysBusy,
+    MemoryShort,
     NamespaceNotFound,
     NotCached,
     NotLeader,
-    Overloaded,
     RaftCacheError,
     Unavailable,
     WrongShard,
@@ -59,6 +60,7 @@ from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply, Request
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shares import Resource
 from raftcache.statemachine.operations import (
     CheckUnchanged,
     CheckUnchangedResult,
@@ -107,25 +109,61 @@ class CallExecutor:
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
         self._due: list[CallBatch] = []
+        self._waiting_requests = Resource()
+        """The bytes of the commands of the calls that wait for memory."""
+        self._granted: list[Callable[[], None]] = []
+        """The functions that continue the calls whose wait for memory is over."""
         self._requests: list[Request] = []
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
 
-    def start(self, call: LeaderCall, done: OnResponse[bytes], read_index: ReadIndex | None = None) -> None:
+    def start(
+        self,
+        call: LeaderCall,
+        done: OnResponse[bytes],
+        read_index: ReadIndex | None = None,
+        fetch: Callable[[Callable[[RaftCacheError | None], None]], None] | None = None,
+    ) -> None:
         """Starts a call. `done` later gets the encoded `LeaderResult`, or an error. With `read_index`, a read-only call
-        runs at a follower too, unless it proves to need the leader.
+        runs at a follower too, unless it proves to need the leader. `fetch` gets its commands once they have memory.
         """
-        gateway = self._gateway
-        if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
-            done(Overloaded("requests in flight have reached their memory limit at the replica"))
+        run = RunningCall(self._gateway, call, done)
+        if fetch is not None:
+            self._wait_for_memory(run, run.request_bytes, partial(fetch, partial(self._admit, run, read_index)))
             return
-        run = RunningCall(gateway, call, done)
-        if call.stamp is None:
-            batch = CallBatch(call, deque([run]), holds_slot=False)
+        if run.meter.reservation.try_grow(run.request_bytes):
+            self._admit(run, read_index, None)
+            return
+        waiting = self._waiting_requests.share_of(call.user)
+        if waiting.held and not waiting.allows(run.request_bytes, self._gateway.limits.in_flight_bytes_max):
+            run.respond(MemoryShort("too many calls wait for memory at the replica (limits.in_flight_bytes_max)"))
+        else:
+            self._wait_for_memory(run, run.request_bytes, partial(self._admit, run, read_index, None))
+
+    def _admit(self, run: RunningCall, read_index: ReadIndex | None, error: RaftCacheError | None) -> None:
+        """Lets a call run that has its commands and their memory, unless fetching them has ended with `error`."""
+        if error is not None:
+            run.respond(error)
+        elif run.call.stamp is None:
+            batch = CallBatch(run.call, deque([run]), holds_slot=False)
             batch.read_index, batch.is_fresh = read_index, read_index is not None
             self._make_due(batch)
         else:
             self._enqueue(run)
+
+    def _wait_for_memory(self, run: RunningCall, size: int, resume: Callable[[], None]) -> None:
+        """Frees the memory of a call that is not running, and calls `resume` in a later turn when it has `size` bytes."""
+        waiting, held = self._waiting_requests.share_of(run.call.user), run.request_bytes if run.call.commands else 0
+
+        def on_granted() -> None:
+            waiting.add(-held)
+            self._granted.append(resume)
+            self._schedule()
+
+        waiting.add(held)
+        run.meter.close()
+        if run.meter.reservation.grow(size, on_granted):
+            on_granted()
 
     def _enqueue(self, run: RunningCall) -> None:
         """Adds a call to the queue of its slot."""
@@ -150,6 +188,8 @@ class CallExecutor:
 
     def turn(self) -> None:
         """Advances the batches that are due, for as long as this event-loop iteration has time."""
+        while self._granted:
+            self._granted.pop(0)()
         due, self._due = self._due, []
         self._turn_bytes = 0
         self._budget.restart()
@@ -250,6 +290,14 @@ class CallExecutor:
                 run.reset()
             except KeysBusy:
                 batch.hold_call(view)
+            except MemoryShort:
+                size = 2 * run.meter.held_bytes
+                if not batch.holds_slot:
+                    batch.discard_run()
+                    self._wait_for_memory(run, size, partial(self._make_due, batch))
+                    return
+                batch.unfinished.popleft().reset()
+                self._wait_for_memory(run, size, partial(self._enqueue, run))
             except NotCached:
                 self._restart_later(batch, view, run)
                 if not batch.holds_slot:

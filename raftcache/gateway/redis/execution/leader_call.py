@@ -34,7 +34,7 @@ class LeaderCall:
     sender: int
     """Identifies the client's connection, so that connections can take turns at running scripts."""
     user: U32 = 0
-    """The id of the client's user. The scripts of different users run in different processes."""
+    """The id of the client's user. Each user has its own share of memory, and its own process for scripts."""
     rights: bytes = b""
     """The user's encoded `KeyRights`, which limit what the call's scripts may do. If empty, scripts can use no key."""
     timeout_ns: int = 0

@@ -10,10 +10,11 @@ The limits of a call count keys and bytes, never time. So every leader refuses t
 from io import BytesIO
 from typing import Final
 
-from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
+from raftcache.errors import BatchTooLarge, MemoryShort, OutcomeUnknown
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX, pause
 from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
+from raftcache.gateway.reservations import Reservation
 
 WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
@@ -30,11 +31,11 @@ class CostMeter:
     """Counts and limits the bytes that one leader call reads, writes and returns. Its memory is counted in
     `Gateway.in_flight` until `close` is called.
 
-    The methods that count raise `BatchTooLarge` if the call exceeds a limit. They raise `Overloaded` if the call is large
-    and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is kept for small ones.
+    The methods that count raise `BatchTooLarge` if the call exceeds a limit. They raise `MemoryShort` if its
+    `reservation` cannot grow now.
     """
 
-    def __init__(self, gateway: Gateway, request_bytes: int) -> None:
+    def __init__(self, gateway: Gateway, user: int, request_bytes: int) -> None:
         self._gateway = gateway
         self._request_bytes = request_bytes
         self._read_bytes = 0
@@ -45,8 +46,9 @@ class CostMeter:
         self.changed_pages = 0
         """The number of pages of collections that the commands have changed."""
         self.held_bytes = request_bytes
-        """The bytes that this meter has added to `Gateway.in_flight`."""
-        gateway.in_flight.bytes += request_bytes
+        """The memory that the call holds."""
+        share, bytes_max = gateway.in_flight.share_of(user), gateway.limits.in_flight_bytes_max
+        self.reservation: Reservation = Reservation(gateway.call_pool, share, bytes_max)
 
     def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them."""
@@ -123,23 +125,17 @@ class CostMeter:
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
         self._read_bytes = self._written_bytes = self._reply_bytes = self._work_bytes = self.changed_pages = 0
-        self._set_held_bytes(self._request_bytes)
+        self.held_bytes = self._request_bytes
 
     def close(self) -> None:
         """Stops counting the call's memory as in flight."""
-        self._set_held_bytes(0)
+        self.reservation.release()
 
     def _reserve_memory(self) -> None:
-        """Counts the memory that the call now holds as in flight. Raises: `Overloaded`."""
-        gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
-        others_bytes = gateway.in_flight.bytes - self.held_bytes
-        if size > gateway.limits.transaction_bytes_max and others_bytes > gateway.limits.in_flight_bytes_max // 2:
-            raise Overloaded("other large requests hold half of the memory for requests at the leader")
-        self._set_held_bytes(size)
-
-    def _set_held_bytes(self, size: int) -> None:
-        self._gateway.in_flight.bytes += size - self.held_bytes
-        self.held_bytes = size
+        """Reserves the memory that the call now holds. Raises: `MemoryShort`."""
+        self.held_bytes = self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
+        if not self.reservation.try_grow(self.held_bytes):
+            raise MemoryShort("other calls hold the memory for requests at the replica (limits.in_flight_bytes_max)")
 
 
 class RedisReplyLimit:

@@ -31,7 +31,8 @@ class RunningCall:
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
-        self.meter = CostMeter(gateway, call.size + len(call.rights) + CALL_OVERHEAD_BYTES)
+        self.request_bytes = call.size + len(call.rights) + CALL_OVERHEAD_BYTES
+        self.meter = CostMeter(gateway, call.user, self.request_bytes)
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
         self.was_held = False
@@ -94,7 +95,7 @@ class RunningCall:
         """Has the next commands request their first pages of collections, by running one step of each on a view that
         is then dropped. `reader` must not wait for pages.
         """
-        call, meter = self.call, CostMeter(self._gateway, 0)
+        call, meter = self.call, CostMeter(self._gateway, self.call.user, 0)
         untried = list(range(len(call.commands) - 1, 0, -1)) if self._untried is None else self._untried
         while untried and untried[-1] <= len(self.replies):
             untried.pop()
@@ -116,6 +117,7 @@ class RunningCall:
                 pass  # The real run reports it.
             finally:
                 meter.restart()
+                meter.close()
         self._untried = untried + missing[::-1]
 
     def has_next_command(self) -> bool:
@@ -144,7 +146,7 @@ class RunningCall:
         self.view, self.replies = None, []
 
     def reset(self) -> None:
-        """Discards the last run and frees its memory, so that the commands can run again."""
+        """Discards the last run, so that the commands can run again."""
         self.view, self.replies, self.steps, self.failure, self.response = None, [], None, None, b""
         self.meter.restart()
 

@@ -64,7 +64,7 @@ class ClientAccess:
         updated whenever such a command is accepted, and are empty until then.
         """
         self.script_user: int = 0
-        """The id of the client's user at the time when its last script was accepted."""
+        """The id of the client's user at the time when its last script or command on keys was accepted."""
         self._env = env
         self._authorizer: Authorizer = env.gateway.authorizer
         self._connection = connection
@@ -145,14 +145,14 @@ class ClientAccess:
         # What is cut off here is too long to be valid, and so is the rest.
         name = user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
         login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1])
-        limiter = self._env.limiter
+        calls = self._connection.user.calls
 
         def finish(error: CommandError | RaftCacheError | None) -> None:
-            limiter.in_flight += 1
+            calls.add(1)
             done(error)
 
         # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
-        limiter.in_flight -= 1
+        calls.add(-1)
         self._on_signed_in = finish
         self._check_credentials(
             login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
@@ -229,10 +229,12 @@ class ClientAccess:
         command = call.command
         needs = command.needs
         if self._unchecked:
+            self.script_user = self.permissions.user_id
             if needs is RequiredRight.EVAL or command.lists_keys:
-                self.script_user, self.script_rights, self._encoded_rights = self.permissions.user_id, UNCHECKED, None
+                self.script_rights, self._encoded_rights = UNCHECKED, None
         elif needs is RequiredRight.KEYS:
             self._require_keys(call, namespace)
+            self.script_user = self.permissions.user_id
         elif needs is RequiredRight.PUBLISH:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
                 raise self.deny(command.method, _ON_CHANNELS, forbidden)

@@ -8,12 +8,13 @@ import asyncio
 from typing import Any
 
 from raftcache.auth.login import Login
+from raftcache.gateway.listener import UserShares
 
 
 class ClientSocket(asyncio.Protocol):
     """A Redis client's network connection as commands see it: its addresses and buffers, and the ways to close it."""
 
-    def __init__(self, now_ns: int) -> None:
+    def __init__(self, now_ns: int, user: UserShares) -> None:
         self.address = ""
         self.local_address = ""
         """The address that the client has connected to."""
@@ -24,8 +25,7 @@ class ClientSocket(asyncio.Protocol):
         self.active_ns = now_ns
         """The monotonic time of the client's last command or, while the connection closes, of its last input."""
         self.held_bytes = 0
-        self.permit_ends_ns = 0
-        """When the connection loses its permit (`backpressure`) unless its commands are running, or 0 if it has none."""
+        self.user = user
         self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
         self.hung_up = False
@@ -55,6 +55,14 @@ class ClientSocket(asyncio.Protocol):
         """Returns the bytes of memory that hold received input which has not been dispatched as commands yet."""
         raise NotImplementedError
 
+    def is_throttled(self) -> bool:
+        """Returns whether its user is short of memory, and the connection has no reservation."""
+        return False
+
+    def reserve_for_reply(self, size: int) -> bool:
+        """Returns whether there is memory for a reply of `size` bytes. If not, the connection waits in line for it."""
+        return True
+
     def request_turn(self) -> None:
         """Makes the connection write its ready replies and start further commands in the next event-loop iteration."""
         raise NotImplementedError
@@ -71,8 +79,8 @@ class ClientSocket(asyncio.Protocol):
 class NoSocket(ClientSocket):
     """A stand-in socket for a client whose Redis commands arrive by another protocol. It only holds the login."""
 
-    def __init__(self, login: Login) -> None:
-        super().__init__(0)
+    def __init__(self, login: Login, user: UserShares) -> None:
+        super().__init__(0, user)
         self.login, self.address = login, login.address
 
     def request_turn(self) -> None:

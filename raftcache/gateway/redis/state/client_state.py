@@ -13,6 +13,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.multi import MultiState
 from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.shard.request import Consistency
+from raftcache.shares import Share
 
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
@@ -38,6 +39,8 @@ class PendingReply:
         """The command's arguments, for the slow log."""
         self.user_id = user_id
         """The user as whom the command was started."""
+        self.calls: Share | None = None
+        """That user's share of the calls in flight, or None for a pushed message."""
         self.silent = False
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
@@ -49,6 +52,11 @@ class PendingReply:
         """Continues the command when the earlier ones have finished, or is None if it does not wait for them."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
+
+    def count_in_flight(self, change: int) -> None:
+        """Counts the command as in flight if `change` is 1, and stops counting it if it is -1."""
+        if self.calls is not None:
+            self.calls.add(change)
 
     def is_sent(self, reply: bytes) -> bool:
         """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY does not suppress the confirmations of

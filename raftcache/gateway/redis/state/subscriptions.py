@@ -37,6 +37,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shares import NO_OWNER
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -269,7 +270,7 @@ class PubSub:
 
     def _count_queued(self, size: int) -> None:
         self._queued_bytes += size
-        self._env.gateway.in_flight.bytes += size
+        self._env.gateway.in_flight.share_of(NO_OWNER).add(size)
 
     def deliver(
         self, kind: bytes, channel: bytes, text: bytes, subject: tuple[str, bytes], receivers: list[int]

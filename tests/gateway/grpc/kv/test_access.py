@@ -232,7 +232,7 @@ def test_operations_that_wait_for_their_slot_are_authorized_again(change: Any, r
     scene.run_deferred()
     assert [["", *reasons]] == reasons_of(client)
     assert 1 + reasons.count("") == len(scene.node.requests)
-    assert (0, 0) == (scene.gateway.in_flight.request_bytes, scene.gateway.in_flight.bytes)
+    assert (0, 0) == (scene.gateway.batch_requests.total, scene.gateway.in_flight.total)
 
 
 @pytest.mark.parametrize(("password", "reason"), [(password_of("ada"), ""), (b"a wrong one", "UNAUTHENTICATED")])

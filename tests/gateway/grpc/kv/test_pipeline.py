@@ -202,7 +202,7 @@ def test_responses_of_unfinished_batches_close_the_window(given_up: bool) -> Non
         assert not client.stream.reading
         if given_up:
             client.stream.cancel()
-            assert 0 == client.stream._gateway.in_flight.bytes
+            assert 0 == client.stream._gateway.in_flight.total
     assert client.stream.reading is not given_up
     assert ([1] if given_up else [1, 2]) == client.answered
-    assert 0 == client.stream._gateway.in_flight.bytes
+    assert 0 == client.stream._gateway.in_flight.total

@@ -69,11 +69,11 @@ def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_space
     request = kv_pb2.TransactionRequest(then=[*map(get_item, KEYS * 2)]).SerializeToString()
     submit = KvService(gateway).attach(caller.sink)
     submit([GrpcCall("/raftcache.v1.KvService/Transaction", request, NO_DEADLINE, caller.peer, 99)])
-    assert (has_space, has_space) == (99 not in caller.sink.answers, gateway.in_flight.bytes > 0)
+    assert (has_space, has_space) == (99 not in caller.sink.answers, gateway.in_flight.total > 0)
     while later:
         later.pop(0)()
     response = kv_pb2.TransactionResponse.FromString(caller.sink.answers[99])
-    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in response.results], gateway.in_flight.bytes)
+    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in response.results], gateway.in_flight.total)
 
 
 def test_a_batch_response_fits_the_callers_limit() -> None:

@@ -252,9 +252,9 @@ def test_results_buffered_for_unfinished_batches_are_bounded() -> None:
     message = kv_pb2.BatchRequest(operations=[get_item(b"k"), get_item(b"k"), get_item(b"slow")]).SerializeToString()
     with slow_key(node, b"slow"):
         caller.submit([call_of("Batch", message, "first")])
-        assert 2_000 == gateway.in_flight.bytes
+        assert 2_000 == gateway.in_flight.total
         caller.submit([call_of("Batch", message, "second")])
-    assert 0 == gateway.in_flight.bytes
+    assert 0 == gateway.in_flight.total
     found = []
     for token in ("first", "second"):
         response = caller.sink.answers[token]
@@ -284,11 +284,11 @@ def test_pages_buffered_for_unfinished_scans_are_bounded() -> None:
     slow = [(request, sink) for request, sink in node.held if request.shard == 3]
     node.held = [pair for pair in node.held if pair not in slow]
     node.release()
-    assert 20_000 < gateway.in_flight.bytes <= 25_000
+    assert 20_000 < gateway.in_flight.total <= 25_000
     assert not caller.sink.answers.keys() & set(tokens)
     node.held = slow
     node.release()
-    assert 0 == gateway.in_flight.bytes
+    assert 0 == gateway.in_flight.total
     responses = [caller.sink.answers[token] for token in tokens]
     pages = [kv_pb2.ScanResponse.FromString(response) for response in responses if isinstance(response, bytes)]
     refused = [
@@ -309,7 +309,7 @@ def test_a_scan_alone_may_hold_more_than_the_bound() -> None:
     response = caller.sink.answers["alone"]
     assert isinstance(response, bytes)
     assert 12 == len(kv_pb2.ScanResponse.FromString(response).entries)
-    assert 0 == gateway.in_flight.bytes
+    assert 0 == gateway.in_flight.total
 
 
 def test_an_empty_batch_gets_an_empty_response(caller: Caller) -> None:

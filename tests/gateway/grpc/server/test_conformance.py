@@ -8,8 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from raftcache.config.settings import GrpcSection
-from raftcache.gateway.grpc.server import http2_connection
+from raftcache.config.settings import GrpcSection, LimitsSection
 from raftcache.gateway.grpc.server.http2_connection import LINGER_NS
 from raftcache.net.http2 import frames
 from raftcache.net.http2.grpc_wire import frame_message
@@ -81,7 +80,7 @@ async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: 
         fields, _ = await client.answer(stream_id)
         assert "0" != fields["grpc-status"]
     if bench.kind == "http2":
-        assert (0, 0) == (bench.clients.held_bytes, bench.clients.in_flight)
+        assert (0, 0) == (bench.clients.buffers.total, bench.clients.calls.total)
     await client.close()
 
 
@@ -135,11 +134,9 @@ async def test_a_message_larger_than_the_window_arrives_wherever_it_is_split(
     await bench.stop(0.2)
 
 
-@pytest.mark.interpreted
-async def test_large_messages_are_admitted_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_messages_are_admitted_in_order() -> None:
     """A large message that would fit does not overtake a waiting one, which could otherwise starve."""
-    monkeypatch.setattr(http2_connection, "RESERVED_BYTES_MAX", 300_000)
-    bench = await serving()
+    bench = await serving(limits=LimitsSection(in_flight_bytes_max=400_000))
     client = await WireClient.connect(bench.port)
     sizes = {client.open(request_fields(PUT)): size for size in (190_000, 190_000, 80_000)}
     messages = {
@@ -179,7 +176,7 @@ async def test_large_messages_both_ways_at_once(bench: ServerHarness) -> None:
         found = {key: tasks.create_task(put_and_get(key)) for key in values}
     assert values == {key: task.result() for key, task in found.items()}
     if bench.kind == "http2":
-        assert 0 == bench.clients.held_bytes
+        assert 0 == bench.clients.buffers.total
 
 
 async def test_a_deadline_ends_a_call_without_a_response(bench: ServerHarness) -> None:
@@ -188,7 +185,7 @@ async def test_a_deadline_ends_a_call_without_a_response(bench: ServerHarness) -
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await bench.kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=0.05)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    await until(lambda: bench.clients.in_flight == 0)
+    await until(lambda: bench.clients.calls.total == 0)
 
 
 async def test_the_blocking_client_of_grpcio_is_served(bench: ServerHarness) -> None:

@@ -26,7 +26,7 @@ from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import NO_ERROR
 from raftcache.net.http2.grpc_wire import frame_message
 from raftcache.net.http2.hpack import Fields
-from raftcache.v1 import kv_pb2
+from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.auth import ADDRESS, AuthBench, password_of
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.grpc_server import ServerHarness, serving, until
@@ -143,7 +143,7 @@ async def test_all_types_of_calls_wait_for_one_password_check(scene: Scene, kind
         admin_pb2_grpc.AdminServiceStub(bench.channel).GetCluster(admin_pb2.GetClusterRequest(), metadata=metadata),
     ]
     await until(lambda: bool(scene.auth.scheduler.pending))
-    assert ([], [], 0) == (bench.node.requests, bench.administration.asked, bench.clients.in_flight)
+    assert ([], [], 0) == (bench.node.requests, bench.administration.asked, bench.clients.calls.total)
     await scene.hash_until(lambda: all(call.done() for call in calls))
     assert (True, CLUSTER) == ((await calls[0]).succeeded, (await calls[1]).cluster)
     assert ([7], 1) == ([response.request_id async for response in pipeline], scene.auth.scheduler.hashed)
@@ -228,7 +228,7 @@ async def test_parked_calls_keep_order_deadline_and_cancellation(scene: Scene) -
     assert "0" == await status_of(client, ids[3])
     ran = [(each.operation.value, each.deadline_ns) for each in bench.node.requests]  # type: ignore[attr-defined]
     assert [(b"0", 10 * NS_PER_SECOND), (b"3", 10 * NS_PER_SECOND)] == ran
-    assert (0, 0) == (bench.clients.in_flight, bench.clients.held_bytes)
+    assert (0, 0) == (bench.clients.calls.total, bench.clients.buffers.total)
 
 
 def test_the_login_cache_is_bounded_and_tells_certificates_apart() -> None:
@@ -268,7 +268,7 @@ async def test_a_strangers_request_is_neither_read_nor_asked_for(scene: Scene, p
     stream_id = client.open(signed(path, authorization))
     client.send(frames.frame(frames.DATA, 0, stream_id, struct.pack(">BL", 0, 500_000) + bytes(16_000)))
     await until(lambda: bool(scene.auth.scheduler.pending or scene.auth.audit_lines))
-    assert 0 == bench.clients.in_flight
+    assert 0 == bench.clients.calls.total
     scene.auth.scheduler.run()
     first = await client.frame()
     assert first is not None
@@ -351,7 +351,7 @@ async def test_a_stranger_that_reads_no_refusals_is_disconnected(scene: Scene) -
             stranger.call()
     async with asyncio.timeout(30):
         await until(lambda: not bench.connections)
-    assert 0 == bench.clients.held_bytes
+    assert 0 == bench.clients.buffers.total
 
 
 async def test_a_user_does_not_wait_behind_the_calls_of_strangers(scene: Scene) -> None:
@@ -371,3 +371,41 @@ async def test_a_user_does_not_wait_behind_the_calls_of_strangers(scene: Scene) 
     await started.wait()
     assert "0" == await scene.call(user)
     assert len(refusals) < len(bench.connections) // 2
+
+
+async def test_idle_streams_of_one_user_leave_room_for_others(scene: Scene, kind: str) -> None:
+    """The user has no role, and gets seven eighths of the limit."""
+    bench = await scene.start(kind, in_flight_requests_max=8)
+    scene.auth.add_user("nobody")
+    token = "Bearer " + scene.auth.tokens["nobody"].decode()
+    client = await scene.connect()
+    streams = [client.open(signed(PIPELINE, token)) for _ in range(7)]
+    await until(lambda: bench.clients.calls.total == len(streams))
+    assert "8" == await status_of(client, client.call(fields=signed(SHARD_MAP, token)))
+    assert "0" == await scene.call(await scene.connect())
+
+
+async def test_a_user_gets_only_its_share_of_the_connections(scene: Scene) -> None:
+    """The call that signs a further connection in is refused."""
+    await scene.start(connections_max=8)
+    assert ["0"] * 7 + ["14"] == [await scene.call(await scene.connect()) for _ in range(8)]
+
+
+async def test_large_calls_of_many_connections_wait_for_memory(scene: Scene) -> None:
+    """Their requests, and then their responses, together have several times the limit."""
+    bench = await scene.start(in_flight_bytes_max=2 << 20)
+    value, metadata = bytes(250_000), [("authorization", scene.token)]
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    channels = [grpc.aio.insecure_channel(f"127.0.0.1:{bench.port}", options) for _ in range(4)]
+    stubs = [kv_pb2_grpc.KvServiceStub(channel) for channel in channels] * 5
+    for put in [stub.Put(kv_pb2.PutRequest(key=b"k", value=value), metadata=metadata) for stub in stubs]:
+        await put
+    bench.node.hold = True
+    gets = [stub.Get(kv_pb2.GetRequest(key=b"k"), metadata=metadata) for stub in stubs * 2]
+    await until(lambda: len(bench.node.held) == len(gets))
+    bench.node.hold = False
+    bench.node.release()
+    assert all([value == (await get).entry.value for get in gets])
+    await until(lambda: not bench.clients.reserved.total)
+    for channel in channels:
+        await channel.close()

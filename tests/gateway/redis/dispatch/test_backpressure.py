@@ -28,11 +28,10 @@ class Sender(Wire):
         self.is_read = True
 
 
-def connect(servers: RedisServers, data: bytes) -> Sender:
+def connect(servers: RedisServers, data: bytes, limit_bytes: int = LIMIT_BYTES) -> Sender:
     server = servers.by_node[servers.nodes[1]]
     limiter = server.env.limiter
-    limiter.limits = replace(limiter.limits, in_flight_bytes_max=LIMIT_BYTES)
-    server._connections.permits.bytes_max = LIMIT_BYTES // 4
+    limiter.limits = replace(limiter.limits, in_flight_bytes_max=limit_bytes)
     limiter._evicting = True  # Nobody is evicted; `deliver` checks the limit instead.
     sender = Sender(servers, server.connect(ClientListener(limiter, server.connect)))
     sender.unsent = data
@@ -47,7 +46,8 @@ def deliver(servers: RedisServers, senders: list[Sender]) -> None:
             while each.is_read and each.unsent:
                 data, each.unsent = each.unsent[:READ_BYTES], each.unsent[READ_BYTES:]
                 each.connection.data_received(data)
-        assert servers.by_node[node].env.limiter.held_bytes <= LIMIT_BYTES
+        limiter = servers.by_node[node].env.limiter
+        assert limiter.buffers.total <= limiter.limits.in_flight_bytes_max
         if not node.scheduler.step():
             return
 
@@ -68,7 +68,7 @@ def test_clients_take_turns(count: int, commands: list[Words]) -> None:
     senders = [connect(servers, data) for _ in range(count)]
     deliver(servers, senders)
     assert not any(isinstance(reply, str) for each in senders for reply in each.replies(len(commands)))
-    assert 0 == servers.by_node[servers.nodes[1]].env.limiter.held_bytes
+    assert 0 == servers.by_node[servers.nodes[1]].env.limiter.buffers.total
 
 
 @pytest.mark.parametrize("disconnect", [False, True])
@@ -89,3 +89,14 @@ def test_clients_that_stop_within_a_command_lose_their_turn(disconnect: bool) ->
             each.connection.check_timeouts(servers.nodes[1].clock.monotonic_ns())
         deliver(servers, senders)
     assert b"+OK\r\n" == large.received
+
+
+def test_commands_that_each_exceed_the_limit_take_turns() -> None:
+    """Only one at a time is received whole."""
+    servers, data = (
+        RedisServers(1, kind="pinned"),
+        packed([b"EXISTS", *[b"%d" % key + bytes(60_000) for key in range(50)]]),
+    )
+    senders = [connect(servers, data, limit_bytes=2 << 20) for _ in range(4)]
+    deliver(servers, senders)
+    assert [[0]] * 4 == [each.replies(1) for each in senders]

@@ -59,8 +59,8 @@ def test_an_overloaded_node_refuses_the_commands() -> None:
     servers = RedisServers(1)
     server = servers.by_node[servers.nodes[1]]
     gateway, push = server.env.gateway, [[b"RPUSH", b"q", b"a"]]
-    gateway.in_flight.bytes += gateway.limits.in_flight_bytes_max + 1
+    gateway.in_flight.share_of(0).add(gateway.limits.in_flight_bytes_max + 1)
     with pytest.raises(Overloaded):
         administer(servers.nodes, server.run_commands(Login("nowhere"), "redis-0", [[b"GET", b"k"], *push]))
-    gateway.in_flight.bytes -= gateway.limits.in_flight_bytes_max + 1
+    gateway.in_flight.share_of(0).add(-(gateway.limits.in_flight_bytes_max + 1))
     assert [b":1\r\n"] == administer(servers.nodes, server.run_commands(Login("nowhere"), "redis-0", push))

@@ -58,7 +58,7 @@ def test_a_follower_replies_as_the_leader_does_and_sends_it_no_command(kind: str
     servers, _, wire = at_follower(kind=kind, settings=RedisSection(turn_us=turn_us))
     calls = requests_to_leader(servers)
     replies = [wire.pipeline(*commands) for commands in READS]
-    assert ([], 0) == (calls, wire.connection.client.env.gateway.in_flight.bytes)
+    assert ([], 0) == (calls, wire.connection.client.env.gateway.in_flight.total)
     servers.forward_all_reads()
     assert [wire.pipeline(*commands) for commands in READS] == replies
     assert calls

@@ -88,15 +88,6 @@ def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     assert ["UNCERTAIN"] * 4 + ["TRYAGAIN"] * 3 == [wire.replies(1)[0].split()[0] for wire in wires]
 
 
-def test_an_overloaded_leader_is_asked_once() -> None:
-    """A write that an overloaded leader refuses is not resent, and the client gets TRYAGAIN at once."""
-    servers = RedisServers()
-    wire, gateway = warm(servers), servers.by_node[servers.nodes.lead()].env.gateway
-    calls = record(servers, b"queued", hold=False)
-    gateway.in_flight.bytes += 2 * gateway.limits.in_flight_bytes_max
-    assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
-
-
 @pytest.mark.slow
 def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     """No tick passes, so no write has waited for a retry; and after the first large reply each value is sent once."""

@@ -69,7 +69,7 @@ def test_a_pipeline_is_limited_by_bytes_and_by_its_costly_commands(kind: str, co
     leader = servers.nodes.lead()
     servers.connect(leader).send(*[command] * 1000)
     leader.run_alone()
-    assert most // 2 < servers.by_node[leader].env.limiter.in_flight <= most
+    assert most // 2 < servers.by_node[leader].env.limiter.calls.total <= most
 
 
 @pytest.mark.slow
@@ -228,7 +228,7 @@ def test_a_tracking_client_has_no_deep_pipeline() -> None:
     wire.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET k")
     wire.send(*["GET k"] * 200)
     leader.run_alone()
-    assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.in_flight
+    assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.calls.total
 
 
 @pytest.mark.slow

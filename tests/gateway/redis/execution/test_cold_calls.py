@@ -227,7 +227,7 @@ def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> Non
         assert isinstance(wire.call(command), str)
         for _ in range(3):
             servers.tick()
-        assert 0 == servers.by_node[servers.nodes[1]].env.gateway.in_flight.bytes
+        assert 0 == servers.by_node[servers.nodes[1]].env.gateway.in_flight.total
         assert [] == [each for each in gc.get_objects() if type(each) is _CommandStack and not each.dead]
     assert [b"1", b"1"] == wire.pipeline("HGET hash k7", "GET k0")
 

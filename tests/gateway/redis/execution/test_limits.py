@@ -109,15 +109,6 @@ def test_a_reply_over_several_slots_is_limited() -> None:
     assert (9, 3) == (replies.count(PAGE), sum(str(each).startswith("UNCERTAIN") for each in replies))
 
 
-def test_large_calls_leave_memory_for_small_ones() -> None:
-    """While others hold half of the node's limit, only a large call is refused."""
-    wire = small_limits()
-    unfinished = wire.connection.client.env.gateway.in_flight
-    unfinished.bytes += 110_000
-    assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
-    assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)
-
-
 def test_commands_keep_their_order_when_the_server_pauses() -> None:
     """The commands behind a long one wait for it, and a transaction stays atomic."""
     wire = RedisServers(settings=PAUSING).connect()
@@ -172,10 +163,10 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     servers = RedisServers()
     wire = servers.connect()
     clients = wire.connection.client.env.limiter
-    clients.held_bytes += clients.limits.in_flight_bytes_max // 4
+    clients.nobody.buffers.add(clients.limits.in_flight_bytes_max // 4)
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)
-    assert (1, [None] * 3) == (clients.in_flight, wire.replies(3))
+    assert (1, [None] * 3) == (clients.calls.total, wire.replies(3))
 
 
 def test_no_command_converts_a_whole_argument_to_upper_case() -> None:

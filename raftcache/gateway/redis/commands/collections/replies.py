@@ -18,7 +18,7 @@ SET: Final = b"~"
 class ReplyBuilder:
     """Builds the array, map or set that a Redis command returns, and encodes each element as it is added.
 
-    The reply's memory is charged to `view.meter`. Over the limit, the methods raise `BatchTooLarge` or `Overloaded`.
+    The reply's memory is charged to `view.meter`. Over the limit, the methods raise `BatchTooLarge` or `MemoryShort`.
     """
 
     def __init__(self, view: SlotView, kind: bytes = ARRAY) -> None:
