@@ -44,6 +44,8 @@ class Privilege(StrEnum):
 
     SCRIPTS = "scripts"
     """Loading and running Lua scripts. A script can use only the keys and channels that its user can use."""
+    CACHE = "cache"
+    """Caching the keys that the user may read in a gRPC client, which can delay each write of them by seconds."""
     MONITOR = "monitor"
     """Seeing the cluster's status, events, jobs and metrics, and the console. It shows no keys or values."""
     OPERATE = "operate"
@@ -154,7 +156,7 @@ BUILTIN_ROLES: Final = {
         (KeyGrant(Access.ADMIN, ALL_NAMESPACES),), _READ_ALL.channels + _WRITE_ALL.channels, tuple(Privilege)
     ),
     "operator": Role(privileges=(Privilege.MONITOR, Privilege.OPERATE)),
-    "readwrite": _READ_ALL.plus(_WRITE_ALL).plus(Role(privileges=(Privilege.SCRIPTS,))),
+    "readwrite": _READ_ALL.plus(_WRITE_ALL).plus(Role(privileges=(Privilege.SCRIPTS, Privilege.CACHE))),
     "readonly": _READ_ALL,
     "monitor": Role(privileges=(Privilege.MONITOR,)),
     "backup": Role(privileges=(Privilege.MONITOR, Privilege.BACKUP)),

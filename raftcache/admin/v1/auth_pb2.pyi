@@ -112,7 +112,7 @@ class Rights(_message.Message):
 
     @_builtins.property
     def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The rights that concern no key: any of `scripts`, `monitor`, `operate`, `backup` and `admin`."""
+        """The rights that concern no key: any of `scripts`, `cache`, `monitor`, `operate`, `backup` and `admin`."""
 
     def __init__(
         self,

@@ -48,6 +48,7 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
     @_repeated("--publish", type=_channel_prefix, metavar="PREFIX", help="Publish to these channels.")
     @_repeated("--channels", type=_channel_prefix, metavar="PREFIX", help="Both subscribe and publish.")
     @click.option("--scripts", is_flag=True, help="Run Lua scripts, on the keys and channels that the user may use.")
+    @click.option("--cache", is_flag=True, help="Cache readable keys in a gRPC client, which can delay their writers.")
     @_repeated(
         "--privilege",
         type=click.Choice(["monitor", "operate", "backup"]),
@@ -55,7 +56,8 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
     )
     @functools.wraps(function)
     def run(**options: Any) -> None:
-        rights = auth_pb2.Rights(privileges=["scripts"] * options.pop("scripts") + list(options.pop("privilege")))
+        flags = [name for name in ("scripts", "cache") if options.pop(name)]
+        rights = auth_pb2.Rights(privileges=[*flags, *options.pop("privilege")])
         _add_key_grants(
             rights,
             accesses=[access for access in ("read", "write", "admin") if options.pop(access)],

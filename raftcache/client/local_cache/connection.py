@@ -4,6 +4,7 @@ Writers wait for this thread. So it has a connection of its own, and reads, drop
 anything to another thread. `AsyncClient` uses it too, so that a blocked event loop delays no writer.
 """
 
+import logging
 import math
 import os
 import socket
@@ -152,6 +153,8 @@ class CacheConnection:
         if stream.failure is None or self._close_by < math.inf or self._process_id != os.getpid():
             return False
         if not had_responses:
+            if stream.failure.reason == PermissionDenied.reason and self._failure[0] != "denied":
+                logging.getLogger("raftcache.client").warning("reading without the cache: %s", stream.failure.error.message)
             self._back_off(_REASONS.get(stream.failure.reason, "unreachable"))
         return had_responses
 

@@ -50,7 +50,7 @@ def as_user(name: str, password: str) -> dict[str, str]:
 
 def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: AuthCluster) -> None:
     """The options become grants, also with a prefix that is not text, and tables and JSON show them."""
-    command("auth role create shop --read --write --db 2 --prefix shop: --channels news --scripts")
+    command("auth role create shop --read --write --db 2 --prefix shop: --channels news --scripts --cache")
     command("auth role grant shop --read --namespace 'logs-*' --prefix-b64 Yf8= --subscribe '*'")
     command("auth role revoke shop --publish news")
     read, write = Access.READ, Access.WRITE
@@ -60,7 +60,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         KeyGrant(read, "logs-*", b"a\xff"),
     )
     assert (
-        Role(keys, (ChannelGrant(read, b"news"), ChannelGrant(read)), (Privilege.SCRIPTS,))
+        Role(keys, (ChannelGrant(read, b"news"), ChannelGrant(read)), (Privilege.SCRIPTS, Privilege.CACHE))
         == cluster.table.roles["shop"]
     )
     assert {"b64": "Yf8="} == json.loads(command("auth role show shop -o json").stdout)["keys"][2]["prefix"]

@@ -14,7 +14,7 @@ def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
     node, auth = InProcessCluster(1).lead(), AuthBench()
     configure(node, client_cache_clients_max=50, client_cache_copies_max=200)
     node.nodes.put(node, b"large", bytes(1 << 20))
-    greedy, polite = auth.add_user("greedy", "readonly"), auth.add_user("polite", "readonly")
+    greedy, polite = auth.add_user("greedy", "readwrite"), auth.add_user("polite", "readwrite")
     clients = [SteppedCachingClient(node, login=greedy, authorizer=auth.authorizer) for _ in range(50)]
     for each in clients:
         each.ask(b"{large}1", b"{large}2", b"{large}3", b"large")

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.shard.cache.eviction import SLACK_KEYS
@@ -15,6 +16,8 @@ from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.caching_client import MISS, SteppedCachingClient
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.split_cluster import SplitCluster
+
+CACHING = Role(privileges=(Privilege.CACHE,))
 
 
 @pytest.mark.parametrize(
@@ -227,20 +230,36 @@ def test_a_split_waits_for_a_stopped_client_without_pausing_writes() -> None:
 def test_a_user_gets_copies_only_of_what_it_may_read_and_loses_them_with_the_right(node: InProcessNode) -> None:
     """A change of another user leaves them alone."""
     auth = AuthBench()
-    client = SteppedCachingClient(node, login=auth.add_user("ada", prefix_role(b"a")), authorizer=auth.authorizer)
+    client = SteppedCachingClient(
+        node, login=auth.add_user("ada", prefix_role(b"a"), CACHING), authorizer=auth.authorizer
+    )
     assert "denied" == client.hold(b"a").refusal_of(b"b")
     auth.add_user("bob", "readonly")
     client.step()
     assert client.read(b"a") is None
-    auth.set_roles("ada", prefix_role(b"b"))
+    auth.set_roles("ada", prefix_role(b"b"), CACHING)
     client.step()
     assert (MISS, 0) == (client.read(b"a"), node.engine.client_caches.totals.copies)
+
+
+def test_a_reader_needs_the_privilege_to_cache_and_loses_its_copies_with_it(node: InProcessNode) -> None:
+    """The error says how to grant it."""
+    auth = AuthBench()
+    reader = SteppedCachingClient(node, login=auth.add_user("bob", "readonly"), authorizer=auth.authorizer)
+    assert [(7, True)] == [(status.code, "--cache" in status.message) for status in reader.finished]
+    login = auth.add_user("ada", "readonly", CACHING)
+    client = SteppedCachingClient(node, login=login, authorizer=auth.authorizer).hold(b"k")
+    auth.set_roles("ada", "readonly")
+    client.step()
+    assert (MISS, 0) == (client.read(b"k"), node.engine.client_caches.totals.copies)
 
 
 def test_a_removed_user_can_still_give_its_copies_back(node: InProcessNode) -> None:
     """Otherwise removing a user would delay the writers of the keys that it has cached."""
     auth = AuthBench()
-    client = SteppedCachingClient(node, login=auth.add_user("ada", "readonly"), authorizer=auth.authorizer).hold(b"k")
+    client = SteppedCachingClient(
+        node, login=auth.add_user("ada", "readonly", CACHING), authorizer=auth.authorizer
+    ).hold(b"k")
     auth.change(lambda table: table.without_user("ada"))
     client.step()
     assert (MISS, 0) == (client.read(b"k"), node.engine.client_caches.totals.copies)
@@ -249,7 +268,9 @@ def test_a_removed_user_can_still_give_its_copies_back(node: InProcessNode) -> N
 def test_a_removed_user_gets_no_more_time(node: InProcessNode) -> None:
     """It is told to drop its copies, and its next request ends the stream."""
     auth = AuthBench()
-    client = SteppedCachingClient(node, login=auth.add_user("ada", "readonly"), authorizer=auth.authorizer).hold(b"k")
+    client = SteppedCachingClient(
+        node, login=auth.add_user("ada", "readonly", CACHING), authorizer=auth.authorizer
+    ).hold(b"k")
     auth.change(lambda table: table.without_user("ada"))
     node.nodes.tick(6)
     client.request(*client.protocol.take_requests())

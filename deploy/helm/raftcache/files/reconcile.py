@@ -232,7 +232,8 @@ def rights_options(rights: Document) -> set[tuple[str, ...]]:
     and that of `raftcache auth role list`.
     """
     found: set[tuple[str, ...]] = {
-        ("--scripts" if name == "scripts" else f"--privilege={name}",) for name in rights.get("privileges", [])
+        (f"--{name}" if name in ("scripts", "cache") else f"--privilege={name}",)
+        for name in rights.get("privileges", [])
     }
     for grant in rights.get("keys", []) + rights.get("channels", []):
         accesses, prefix = grant["access"], grant.get("prefix", "")

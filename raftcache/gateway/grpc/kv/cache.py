@@ -2,7 +2,8 @@
 
 Rules of this file:
 - It converts and authorizes. `shard.client_cache` decides.
-- Each fetch needs the right to read its key. When the keys that a user may read change, all its delegations end.
+- A stream needs `Privilege.CACHE`, and each fetch the right to read its key. When a user loses that privilege, or the
+  keys that it may read change, all its delegations end.
 - The end of a stream frees no copies, because the client may not have noticed it.
 """
 
@@ -12,7 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.auth.permissions import PrefixSet
+from raftcache.auth.permissions import Permissions, PrefixSet
+from raftcache.auth.roles import Privilege
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
@@ -92,7 +94,7 @@ class CacheStream:
     def _on_hello(self, hello: cache_pb2.CacheHello) -> None:
         """Registers the client that has sent the stream's first message. Raises: `RaftCacheError` if it is refused."""
         gateway = self._gateway
-        user = gateway.authorizer.permissions(self._peer.login, CACHE).user_id
+        user = self._permissions().user_id
         gateway.check_cluster(self._peer.cluster)
         if len(hello.token) != TOKEN_BYTES:
             advice = f"begin the stream with `hello`, whose token has {TOKEN_BYTES} random bytes"
@@ -123,14 +125,24 @@ class CacheStream:
         elif number in client.delegations:
             self._hub().update(client.delegations[number], update)
 
+    def _permissions(self) -> Permissions:
+        """Returns the user's permissions. Raises: `PermissionDenied` without the privilege, and the sign-in's errors."""
+        authorizer, login = self._gateway.authorizer, self._peer.login
+        permissions = authorizer.permissions(login, CACHE)
+        if not permissions.has(Privilege.CACHE):
+            forbidden = (
+                "cache keys in its client without the privilege cache (`raftcache auth role grant ROLE --cache`)"
+            )
+            raise authorizer.deny(login, CACHE, forbidden)
+        return permissions
+
     def _check_rights(self, client: CachingClient) -> PrefixSet:
         """Returns the set of keys that the client may read. If that set has changed, the client is asked to drop all
         its copies.
 
-        Raises: `Unauthenticated`, `Unavailable`.
+        Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
-        permissions = self._gateway.authorizer.permissions(self._peer.login, CACHE)
-        readable = permissions.in_namespace(self._namespace or DEFAULT_NAME).readable
+        readable = self._permissions().in_namespace(self._namespace or DEFAULT_NAME).readable
         if readable.ranges is not self._readable and readable.ranges != self._readable:
             self._hub().end_all(client, "denied")
         self._readable = readable.ranges
