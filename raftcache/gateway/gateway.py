@@ -2,7 +2,8 @@
 operation passes before it is submitted to the node.
 """
 
-from collections.abc import Collection
+import re
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,6 +21,7 @@ from raftcache.errors import (
     KeyTooLong,
     Overloaded,
     RaftCacheError,
+    TooLarge,
     ValueTooLarge,
     error_from_reason,
 )
@@ -47,6 +49,9 @@ _NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
 """A namespace name from a client is truncated to this length before it is cached or quoted in an error. Every valid
 name is shorter, so a truncated name matches no namespace.
 """
+
+_SIZE_LIMIT: Final = re.compile(r"limits\.(?!in_flight|connections|memory|session|idempotency)(\w+_max)\b")
+"""Matches the name of a setting that limits the size of one call, and not the load of a node."""
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
 """A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
@@ -112,6 +117,23 @@ class Gateway:
     """The time that one event-loop iteration may spend on reading batches and starting admin calls."""
     metrics: Metrics | None = None
     """The node's metrics, for what happens inside batches and pipelines, which the gRPC server does not see."""
+    on_event: Callable[..., None] | None = None
+    """Records an event of `telemetry.names.EVENTS`, with its fields as keyword arguments."""
+
+    def report_error(self, login: Login, command: str, namespace: str, error: RaftCacheError | bytes) -> None:
+        """Records the event `call_too_large` if `error`, which a client is about to get, names a size limit.
+
+        The text counts too, because that is all that a Redis reply or a stored `Failure` keeps of a `TooLarge`.
+        """
+        if self.on_event is None or not self.authorizer.is_signed_in(login):
+            return
+        if isinstance(error, bytes):
+            found = _SIZE_LIMIT.search(error[:1024].decode("latin-1")) if b"limits." in error[:1024] else None
+        else:
+            found = _SIZE_LIMIT.search(error.metadata.get("setting") or error.message)
+        if found is not None and hasattr(self.limits, found[1]):
+            user, namespace = self.authorizer.user_name(login), namespace[:_NAME_LENGTH_CUT]
+            self.on_event("call_too_large", reason=found[0], command=command, user=user, namespace=namespace)
 
     def count_batch_error(self, code: str, count: int = 1) -> None:
         """Counts `count` operations that have failed inside a batch or pipeline with the gRPC status `code`."""
@@ -251,7 +273,7 @@ class Gateway:
         It is `ValueTooLarge` if the method takes a value, `KeyTooLong` if it takes a key but no value, and otherwise
         `BatchTooLarge`.
         """
-        error: type[InvalidRequest] = BatchTooLarge
+        error: type[TooLarge] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
         advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
         takes = _request_field_names(method)
@@ -265,24 +287,21 @@ class Gateway:
         elif "key" in takes:
             error = KeyTooLong
             setting, bytes_max, advice = "key_bytes_max", self.limits.key_bytes_max, "use a shorter key"
-        limit = "limits.value_bytes_max" if error is ValueTooLarge else "the server"
-        return error(
-            f"the request has {size} bytes or more; {limit} allows {bytes_max}: {advice}",
-            metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
-        )
+        what = f"the request has {size} bytes or more"
+        return error.beyond(f"limits.{setting}", what, limit=bytes_max, actual=size, advice=advice)
+
+    def refuse_unread(self, login: Login, method: str, size: int) -> InvalidRequest:
+        """Reports and returns the `too_large_error` for a request that its server will not read."""
+        error = self.too_large_error(method, size)
+        self.report_error(login, method.rpartition("/")[2], "", error)
+        return error
 
     def check_batch_size(self, count: int) -> None:
         """Raises `BatchTooLarge` if a batch of `count` operations exceeds `limits.batch_operations_max`."""
         operations_max = self.limits.batch_operations_max
         if count > operations_max:
-            raise BatchTooLarge(
-                f"the batch has {count} operations; the server allows {operations_max}: split it",
-                metadata={
-                    "setting": "limits.batch_operations_max",
-                    "limit": str(operations_max),
-                    "actual": str(count),
-                },
-            )
+            what, setting = f"the batch has {count} operations", "limits.batch_operations_max"
+            raise BatchTooLarge.beyond(setting, what, limit=operations_max, actual=count, advice="split it")
 
 
 def _request_field_names(method: str) -> Collection[str]:

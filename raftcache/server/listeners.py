@@ -146,6 +146,7 @@ def build_listeners(
         tracing=tracer.active,
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
         metrics=telemetry.metrics,
+        on_event=telemetry.observer.event,
     )
     clients = ClientLimiter(
         config,

@@ -217,6 +217,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A client's connection was refused for this `reason`: a bad or missing `certificate`, or too many connections.",
     ),
+    "call_too_large": (
+        EventLevel.WARNING,
+        "A `command` of this `user` in this `namespace` has exceeded the size limit that `reason` names.",
+    ),
     "bad_request_from_node": (
         EventLevel.WARNING,
         "Another node sent a request that is malformed or cannot be served.",

@@ -63,7 +63,7 @@ class _Scene:
         self._streams = _Streams()
         handlers = Handlers(
             error_status=lambda error: ErrorStatus(14, str(error), b"details"),
-            too_large=lambda method, size: BatchTooLarge(f"{method}: {size}"),
+            too_large=lambda _, method, size: BatchTooLarge(f"{method}: {size}"),
             authorizer=standalone_authorizer(),
             unary={"/a/Unary": self._service},
             # No awaited methods: they need a real loop.

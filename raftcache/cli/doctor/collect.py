@@ -20,6 +20,7 @@ from raftcache.cli.doctor.checks import (
     describe_differences,
     run_checks,
 )
+from raftcache.cli.doctor.refusal_checks import check_refusals
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import plural
@@ -53,7 +54,8 @@ def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
     if {node.node for node in nodes} & {other for node in nodes for other in node.facts.unreachable}:
         time.sleep(SETTLE_SECONDS)
         nodes, silent = _examine_all(admin, cluster)
-    found = [*_check_status(cluster), *silent, *check_access_control(admin, SystemClock().wall_ms())]
+    now_ms = SystemClock().wall_ms()
+    found = [*_check_status(cluster), *silent, *check_access_control(admin, now_ms), *check_refusals(admin, now_ms)]
     with ThreadPoolExecutor(DIALS_MAX) as pool:
         for closed in pool.map(_check_ports_reachable, [node for node in cluster.nodes if node.alive]):
             found += closed

@@ -35,7 +35,7 @@ def build_handlers(
     kv = KvService(gateway)
     return Handlers(
         error_status=error_status_of,
-        too_large=gateway.too_large_error,
+        too_large=gateway.refuse_unread,
         authorizer=gateway.authorizer,
         open_methods=frozenset((*health.awaited_methods(), *health.stream_methods())),
         unary=dict.fromkeys(kv.unary_methods, kv),

@@ -412,7 +412,9 @@ class RedisConnection(ClientSocket):
 
     def _quit_with(self, error: CommandError) -> None:
         """Sends `error` after the replies of the commands that have started, and then closes the connection."""
-        self.client.push(encode(error, self.client.protocol))
+        reply = encode(error, self.client.protocol)
+        self._env.gateway.report_error(self.login, "redis.unknown", self.client.namespace, reply)
+        self.client.push(reply)
         self.quit()
 
     def _close(self, now_ns: int) -> None:

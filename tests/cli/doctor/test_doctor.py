@@ -6,6 +6,7 @@ import socket
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from zipfile import ZipFile
 
 import pytest
@@ -15,6 +16,7 @@ from raftcache.cli.cluster import events
 from raftcache.cli.doctor.access_checks import access_results
 from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_checks
 from raftcache.cli.doctor.collect import _check_status
+from raftcache.cli.doctor.refusal_checks import check_refusals
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
 from raftcache.server.system_facts import file_system_of, reported_settings
@@ -241,3 +243,15 @@ def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None
         assert ["nodes/n2", "nodes/n3"] == sorted(part.partition("-")[0] for part in missing)
         with ZipFile(tmp_path / "b.zip") as archive:
             assert not any(b"hunter2" in archive.read(name) for name in archive.namelist())
+
+
+def test_doctor_names_the_setting_and_the_callers_of_refused_calls() -> None:
+    """Merged events count too, although they may name no caller."""
+    fields = {"reason": "limits.value_bytes_max", "command": "redis.set", "user": "shop", "namespace": "redis-0"}
+    found = [
+        admin_pb2.ClusterEvent(count=40, fields={"reason": "limits.value_bytes_max"}),
+        admin_pb2.ClusterEvent(count=1, time_ms=60_000, fields=fields),
+    ]
+    (result,) = check_refusals(Mock(query=lambda _: admin_pb2.ListEventsResponse(events=found)), 1 << 40)
+    assert (WARNING, "41 calls exceeded limits.value_bytes_max") == (result.verdict, result.text.partition(",")[0])
+    assert result.text.endswith("00:01: redis.set by user shop in namespace redis-0")

@@ -147,6 +147,7 @@ class RedisServers:
             raise error
 
         gateway = Gateway(server, build_routes(server, ""), node.clock, self.limits, GatewaySettings(), self.authorizer)
+        gateway = replace(gateway, on_event=node.observer.event)
         clients = ClientLimiter(
             Config(limits=LimitsSection(redis_call_bytes_max=self.limits.redis_call_bytes_max)),
             node.clock,

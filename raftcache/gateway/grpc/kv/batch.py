@@ -29,6 +29,7 @@ from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.operations import Operation, value_bytes
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.v1 import kv_pb2
 
 RUNNER_MEMORY_DIVISOR: Final = 4
@@ -43,6 +44,7 @@ class Batch:
         "error",
         "idempotent",
         "is_read",
+        "namespace",
         "operation_count",
         "remaining",
         "request_bytes",
@@ -64,6 +66,7 @@ class Batch:
         self.serialised: dict[int, bytes] = {}
         """The results that are already serialised, by position. `response` has only placeholders for them."""
         self.operation_count = operations
+        self.namespace = ""
         self.begun_ns = 0
         """The monotonic time at which a pipeline has read the batch."""
         self.remaining = 0
@@ -126,12 +129,11 @@ class _StartedOperation:
 class _QueuedBatch:
     """A batch with the operations that still have to be parsed, checked and submitted."""
 
-    __slots__ = ("batch", "deadline_ns", "namespace", "operations")
+    __slots__ = ("batch", "deadline_ns", "operations")
 
-    def __init__(self, batch: Batch, operations: list[LazyOperation], namespace: str, deadline_ns: int) -> None:
+    def __init__(self, batch: Batch, operations: list[LazyOperation], deadline_ns: int) -> None:
         self.batch = batch
         self.operations = deque(operations)
-        self.namespace = namespace
         self.deadline_ns = deadline_ns
 
 
@@ -169,9 +171,9 @@ class BatchRunner:
         if requests.held and not requests.allows(batch.request_bytes, bytes_max):
             raise in_flight_limit_error("batch", bytes_max)
         if operations:
-            batch.remaining = len(operations)
+            batch.remaining, batch.namespace = len(operations), namespace
             requests.add(batch.request_bytes)
-            self._queued.append(_QueuedBatch(batch, operations, namespace, deadline_ns))
+            self._queued.append(_QueuedBatch(batch, operations, deadline_ns))
 
     def flush(self) -> None:
         """Starts the queued operations. A batch whose operations are all refused is reported as complete."""
@@ -248,7 +250,7 @@ class BatchRunner:
             converter, message = converter_of(
                 parse(kv_pb2.Operation.FromString, item) if isinstance(item, bytes) else item
             )
-            decoded = decode(gateway, self._peer, converter, message, queued.namespace)
+            decoded = decode(gateway, self._peer, converter, message, batch.namespace)
             request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
             if batch.idempotent is not None:
                 batch.idempotent.add(request, position)
@@ -324,6 +326,7 @@ class BatchRunner:
         fill_detail(result.error, error, shard)
         if batch.idempotent is not None and batch.idempotent.call.is_retry:
             result.error.definite = False
+        self._gateway.report_error(self._peer.login, "Batch", batch.namespace or DEFAULT_NAME, error)
         self._gateway.count_batch_error(status_code(error).name)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:

@@ -25,6 +25,7 @@ from raftcache.gateway.grpc.server.parsing import parse_batch
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.v1 import kv_pb2
 
 
@@ -151,6 +152,7 @@ class PipelineStream:
             self._runner.add(batch, operations, request.namespace, self._deadline_of(request.timeout_ms, now_ns))
         except RaftCacheError as error:
             fill_detail(response.error, error)
+            self._gateway.report_error(self._call.peer.login, "Pipeline", request.namespace or DEFAULT_NAME, error)
         if not batch.remaining:
             done.append(batch)
 

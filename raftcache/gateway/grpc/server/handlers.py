@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.login import Login
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.listener import ClientLimiter, UserShares
@@ -183,8 +184,8 @@ class Handlers:
 
     error_status: Callable[[RaftCacheError], ErrorStatus]
     """The function that converts an error of the server itself, such as a limit or a shutdown, to a gRPC status."""
-    too_large: Callable[[str, int], RaftCacheError]
-    """`too_large(method, size)` returns the error for an unread request of at least `size` bytes."""
+    too_large: Callable[[Login, str, int], RaftCacheError]
+    """`too_large(login, method, size)` returns the error for an unread request of at least `size` bytes."""
     authorizer: Authorizer
     open_methods: frozenset[str] = frozenset()
     """The methods that a client may call without signing in. Each is an awaited or a streaming method, and its requests

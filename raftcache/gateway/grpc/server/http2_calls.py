@@ -165,7 +165,7 @@ class Http2Call:
         if self.route.is_open or not isinstance(error, MessageTooLarge):
             return error.error_status
         handlers = self.connection.server.handlers
-        return handlers.error_status(handlers.too_large(self.head.method, error.size))
+        return handlers.error_status(handlers.too_large(self.login, self.head.method, error.size))
 
     @property
     def is_retry(self) -> bool:

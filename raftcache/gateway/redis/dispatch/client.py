@@ -508,7 +508,9 @@ class RedisClient(ClientState):
     def complete(self, pending: PendingReply, reply: bytes) -> None:
         """Stores the encoded `reply` of a finished command. It is written once all earlier commands have theirs."""
         assert pending.reply is None, f"{pending.method} has two replies"
-        if self.connection.lost and not is_error(reply):
+        if is_error(reply):
+            self.env.gateway.report_error(self.connection.login, pending.method, self.namespace, reply)
+        elif self.connection.lost:
             reply = b""
         pending.reply = reply
         self.reply_bytes += len(reply)
