@@ -652,8 +652,7 @@ class LimitsSection:
     """
     in_flight_bytes_max: int = field(default=256 * MIB, metadata=_size(1 * MIB, 64 * GIB))
     """The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit applies to the
-    partial requests and unsent responses of all connections together; beyond it, the connection that buffers most is
-    closed.
+    partial requests and unsent responses of all connections together. One large call may exceed it.
     """
     leader_timeout_ms: int = field(default=5_000, metadata=_duration_ms(10, 600_000))
     """How long a request waits for its shard to have a leader, unless its own deadline is earlier. The default is
