@@ -33,6 +33,7 @@ The modules that all layers may use:
 - `clock`: the clocks.
 - `time_budget`: limits on the time that one event-loop iteration takes.
 - `fair_queue`: a queue in which groups, such as remote hosts, take turns.
+- `shares`: divides a limited resource among users or namespaces.
 - `token_bucket`: a rate limit that allows bursts.
 - `key_range`: ranges of keys, and the end of a prefix.
 - `labels`: the labels that name a node's failure domains.

@@ -21,7 +21,6 @@ from raftcache.errors import (
     KeyTooLong,
     Overloaded,
     RaftCacheError,
-    TooLarge,
     ValueTooLarge,
     error_from_reason,
 )
@@ -273,7 +272,7 @@ class Gateway:
         It is `ValueTooLarge` if the method takes a value, `KeyTooLong` if it takes a key but no value, and otherwise
         `BatchTooLarge`.
         """
-        error: type[TooLarge] = BatchTooLarge
+        error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
         advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
         takes = _request_field_names(method)
@@ -287,8 +286,11 @@ class Gateway:
         elif "key" in takes:
             error = KeyTooLong
             setting, bytes_max, advice = "key_bytes_max", self.limits.key_bytes_max, "use a shorter key"
-        what = f"the request has {size} bytes or more"
-        return error.beyond(f"limits.{setting}", what, limit=bytes_max, actual=size, advice=advice)
+        limit = "limits.value_bytes_max" if error is ValueTooLarge else "the server"
+        return error(
+            f"the request has {size} bytes or more; {limit} allows {bytes_max}: {advice}",
+            metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
+        )
 
     def refuse_unread(self, login: Login, method: str, size: int) -> InvalidRequest:
         """Reports and returns the `too_large_error` for a request that its server will not read."""
@@ -300,8 +302,14 @@ class Gateway:
         """Raises `BatchTooLarge` if a batch of `count` operations exceeds `limits.batch_operations_max`."""
         operations_max = self.limits.batch_operations_max
         if count > operations_max:
-            what, setting = f"the batch has {count} operations", "limits.batch_operations_max"
-            raise BatchTooLarge.beyond(setting, what, limit=operations_max, actual=count, advice="split it")
+            raise BatchTooLarge(
+                f"the batch has {count} operations; the server allows {operations_max}: split it",
+                metadata={
+                    "setting": "limits.batch_operations_max",
+                    "limit": str(operations_max),
+                    "actual": str(count),
+                },
+            )
 
 
 def _request_field_names(method: str) -> Collection[str]:

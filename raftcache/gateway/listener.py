@@ -193,13 +193,13 @@ class ClientLimiter:
         """
         limit = self.limits.in_flight_requests_max
         if not user.calls.allows(calls, limit):
-            return _share_error(user.calls, "calls", "limits.in_flight_requests_max", limit)
+            return _share_error(user.calls, "calls in flight", "limits.in_flight_requests_max", limit)
         if size:
             limit = self.limits.in_flight_bytes_max
             allowed = user.requests.allowance(limit)
             held = user.requests.held
             if held + size > (allowed if size <= SMALL_CALL_BYTES else allowed - allowed // 8) and held > allowed // 8:
-                return _share_error(user.requests, "bytes of calls", "limits.in_flight_bytes_max", limit)
+                return _share_error(user.requests, "bytes of calls in flight", "limits.in_flight_bytes_max", limit)
         return None
 
     def is_short(self, user: UserShares, size: int = 0) -> bool:
@@ -326,7 +326,7 @@ class ClientLimiter:
 def _share_error(share: Share, what: str, setting: str, limit: int) -> Overloaded:
     holder = "this node has" if share.owner == NO_OWNER else "this user has its share of"
     return Overloaded(
-        f"{holder} {share.held} {what}; {setting} is {limit}: retry later",
+        f"{holder} {share.held} {what}; the limit is {limit}: retry later",
         metadata={"setting": setting, "limit": str(limit)},
     )
 

@@ -154,7 +154,9 @@ class CacheConnection:
             return False
         if not had_responses:
             if stream.failure.reason == PermissionDenied.reason and self._failure[0] != "denied":
-                logging.getLogger("raftcache.client").warning("reading without the cache: %s", stream.failure.error.message)
+                logging.getLogger("raftcache.client").warning(
+                    "reading without the cache: %s", stream.failure.error.message
+                )
             self._back_off(_REASONS.get(stream.failure.reason, "unreachable"))
         return had_responses
 

@@ -22,12 +22,12 @@ from raftcache.ids import CATALOG_SHARD, Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
-from raftcache.shard.request import AGE_UNKNOWN_MS, CallbackSink, Consistency, Reply, Request
+from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.slots import slot_in, slot_of
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     Command,
     CompareAndSwap,
@@ -657,13 +657,13 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
 def test_one_namespace_leaves_room_for_the_requests_of_another() -> None:
     """The limit on requests in flight is divided into shares."""
     nodes = InProcessCluster(3, in_flight_requests_max=8)
-    leader, replies = nodes.lead(), list[Reply]()
+    leader = nodes.lead()
     nodes.isolate(leader)
-    namespaces, deadline_ns = [16] * 9 + [17], leader.clock.monotonic_ns() + 300 * NS_PER_MS
-    requests = [Request(each, Put(b"k", b"", namespace=each), slot_in(each, b"k"), deadline_ns) for each in namespaces]
-    leader.engine.router.submit(requests, CallbackSink(replies.append))
+    asked = [nodes.ask(leader, Put(b"k", b"", namespace=each), run=False) for each in [16] * 9 + [17]]
     nodes.run()
-    assert [16, 16] == [reply.token for reply in replies]
+    assert [False] * 7 + [True, True, False] == [
+        bool(each.replies) and isinstance(each.result, Overloaded) for each in asked
+    ]
 
 
 # --- Forwarding ---------------------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 MERGED_MAX: Final = 1024
 """The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
 
-NO_REPLY_MEMORY: Final = "other large calls of this user hold the memory for the reply (limits.in_flight_bytes_max)"
+NO_REPLY_MEMORY: Final = "other large calls of this user hold the memory for the reply"
 
 
 class GatewaySession:

@@ -136,7 +136,7 @@ class CallExecutor:
             return
         waiting = self._waiting_requests.share_of(call.user)
         if waiting.held and not waiting.allows(run.request_bytes, self._gateway.limits.in_flight_bytes_max):
-            run.respond(MemoryShort("too many calls wait for memory at the replica (limits.in_flight_bytes_max)"))
+            run.respond(MemoryShort("too many calls wait for memory at the replica"))
         else:
             self._wait_for_memory(run, run.request_bytes, partial(self._admit, run, read_index, None))
 

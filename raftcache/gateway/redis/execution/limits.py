@@ -135,7 +135,7 @@ class CostMeter:
         """Reserves the memory that the call now holds. Raises: `MemoryShort`."""
         self.held_bytes = self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         if not self.reservation.try_grow(self.held_bytes):
-            raise MemoryShort("other calls hold the memory for requests at the replica (limits.in_flight_bytes_max)")
+            raise MemoryShort("other calls hold the memory for requests at the replica")
 
 
 class RedisReplyLimit:

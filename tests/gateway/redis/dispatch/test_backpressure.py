@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.gateway.listener import ClientListener
-from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, packed
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers, Wire, Words, packed
 
 pytestmark = pytest.mark.slow
 
@@ -100,3 +100,13 @@ def test_commands_that_each_exceed_the_limit_take_turns() -> None:
     senders = [connect(servers, data, limit_bytes=2 << 20) for _ in range(4)]
     deliver(servers, senders)
     assert [[0]] * 4 == [each.replies(1) for each in senders]
+
+
+def test_the_leader_fetches_the_large_calls_of_several_nodes_in_turn() -> None:
+    """Each of them exceeds the memory for running calls, and takes effect once."""
+    limits = replace(LIMITS, in_flight_bytes_max=200_000, step_records=64)
+    servers = RedisServers(kind="pinned", limits=limits)
+    wires = [servers.connect(node) for node in servers.nodes for _ in range(2)]
+    for wire in wires:
+        wire.send("MULTI", *[[b"SET", b"%d" % key, MEDIUM[2]] for key in range(5)], "INCR n", "EXEC")
+    assert [1, 2, 3, 4, 5, 6] == sorted(wire.replies(8)[-1][-1] for wire in wires)
