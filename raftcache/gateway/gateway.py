@@ -53,9 +53,7 @@ _SIZE_LIMIT: Final = re.compile(r"limits\.(?!in_flight|connections|memory|sessio
 """Matches the name of a setting that limits the size of one call, and not the load of a node."""
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
-"""A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
-read.
-"""
+"""A decoded request: the operation, the session stamp of a write, and the consistency of a read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,11 +265,7 @@ class Gateway:
             raise self.too_large_error(method, len(message))
 
     def too_large_error(self, method: str, size: int) -> InvalidRequest:
-        """Returns the error for an oversized request to `method`, which has at least `size` bytes.
-
-        It is `ValueTooLarge` if the method takes a value, `KeyTooLong` if it takes a key but no value, and otherwise
-        `BatchTooLarge`.
-        """
+        """Returns the error for a request of at least `size` bytes. Its class depends on what `method` takes."""
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
         advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"

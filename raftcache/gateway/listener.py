@@ -43,9 +43,7 @@ AGE_JITTER_STEPS: Final = 16
 that their clients do not all reconnect at once.
 """
 TLS_HANDSHAKES_MAX: Final = 48
-"""The maximum number of TLS handshakes in progress on one port. Each takes 1 to 2 ms of CPU time and a round trip, so
-more of them would mostly wait for each other.
-"""
+"""The most TLS handshakes in progress on one port. Each takes 1 to 2 ms of CPU time, so more would only wait."""
 TLS_WAITING_MAX: Final = 4_096
 """The most connections of one port that wait for their TLS handshake, as when large pools reconnect at once. They also
 take at most an eighth of the file descriptors for clients.
@@ -87,15 +85,11 @@ class ServedConnection(Protocol):
         ...
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Ends whatever has taken too long: requests, an unresponsive client, or the sending of the last responses. The
-        listener calls it every `TIMEOUT_CHECK_SECONDS`.
-        """
+        """Ends whatever has taken too long. The listener calls it every `TIMEOUT_CHECK_SECONDS`."""
         ...
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Stops taking new requests, finishes those in flight, and then closes the connection. It may be called
-        repeatedly.
-        """
+        """Takes no new requests, and closes the connection after those in flight. It may be called repeatedly."""
         ...
 
     def evict(self) -> None:
@@ -167,11 +161,8 @@ class ClientLimiter:
         self.blocked = 0
         """The number of Redis clients that wait in a command such as BLPOP. They do not count in `calls`."""
         self.listeners: list[ClientListener] = []
-        """The listeners that are open."""
         self.anonymous: FairQueue[ServedConnection] = FairQueue()
-        """The connections whose clients must sign in and have not yet, by remote host. The protocol servers add a
-        connection when it opens, and remove it when it signs in.
-        """
+        """The connections whose clients must sign in and have not yet, by remote host."""
         self._evicting = False
 
     def count_connections(self) -> int:
@@ -188,9 +179,7 @@ class ClientLimiter:
         return user
 
     def call_refusal(self, user: UserShares, *, calls: int = 1, size: int = 0) -> Overloaded | None:
-        """Returns the error that refuses `user` further `calls` with requests of `size` bytes, or None. The last eighth
-        of its bytes is for small calls.
-        """
+        """Returns the error that refuses further `calls` of `size` bytes, or None. Small ones get the last eighth."""
         limit = self.limits.in_flight_requests_max
         if not user.calls.allows(calls, limit):
             return _share_error(user.calls, "calls in flight", "limits.in_flight_requests_max", limit)
@@ -209,9 +198,7 @@ class ClientLimiter:
         return user.buffers.held + size >= user.buffers.allowance(self.limits.in_flight_bytes_max) // 4
 
     def try_charge(self, connection: ServedConnection, size: int) -> bool:
-        """Counts a response of `size` bytes until the connection next reports its memory, unless memory is short.
-        Returns whether it did.
-        """
+        """Counts a response until the connection next reports its memory, or returns False if memory is short."""
         if self.is_short(connection.user, size):
             return False
         connection.user.buffers.add(size)
@@ -311,9 +298,7 @@ class ClientLimiter:
         return True
 
     def _close_oldest_anonymous(self) -> bool:
-        """Closes the oldest anonymous connection of the remote host with the most of them. Returns whether there was
-        one.
-        """
+        """Closes the oldest anonymous connection of the host that has most, and returns whether there was one."""
         if not self.anonymous:
             return False
         oldest = self.anonymous.oldest_of_largest_group()
@@ -353,7 +338,6 @@ class ClientListener:
         self._accepted_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
-        """An event that is set when the listener is stopping and its last connection has closed."""
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
         """Starts listening, and returns the bound `(host, port)`. Port 0 selects a free port. With `shared`, other
@@ -449,9 +433,7 @@ class ClientListener:
     # --- Called by connections ----------------------------------------------------------------------------------------
 
     def register(self, connection: ServedConnection, descriptor: int) -> bool:
-        """Adds a newly accepted connection to this listener. Returns False if the connection must be closed at once,
-        because the listener is stopping or far beyond its limits.
-        """
+        """Adds a new connection. Returns False if it must be closed at once: the node is stopping, or far too full."""
         if self.stopping or not self.limiter.admit_connection(connection, descriptor):
             return False
         self.connections[connection] = self._accepted_count

@@ -84,9 +84,7 @@ class Batch:
         """The error with which an `idempotent` batch has failed as a whole, or None."""
 
     def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
-        """Serialises one result as it arrives, which spreads the work for a large response over several event-loop
-        iterations.
-        """
+        """Serialises one result as it arrives, which spreads a large response over several event-loop iterations."""
         alone = type(self.response)()
         fill_result(alone.results.add(), operation, reply, hints)
         self.serialised[position] = alone.SerializeToString()
@@ -99,9 +97,7 @@ class Batch:
 
 
 class _StartedOperation:
-    """An accepted operation that awaits its result. The request carries this object as its `token`, so that the reply
-    can be matched to its batch.
-    """
+    """An accepted operation that awaits its result. It is the `token` of its request."""
 
     __slots__ = ("batch", "generation", "method", "operation", "position", "request_bytes", "result", "slot")
 
@@ -138,9 +134,7 @@ class _QueuedBatch:
 
 
 class BatchRunner:
-    """Runs the operations of one `Batch` call or `Pipeline` stream, in order per slot, and passes the finished batches
-    to `on_complete`.
-    """
+    """Runs the operations of one `Batch` call or `Pipeline` stream, in order per slot."""
 
     def __init__(self, gateway: Gateway, peer: Peer, on_complete: Callable[[list[Batch]], None]) -> None:
         self._gateway = gateway
@@ -156,9 +150,7 @@ class BatchRunner:
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self._refusals: list[Reply] = []
-        """The error replies for operations whose permission was revoked while they waited. They become the operations'
-        results in a later event-loop iteration.
-        """
+        """The errors, delivered in a later iteration, of operations whose permission was revoked while they waited."""
         self.unfinished_bytes = 0
         """The bytes of the values that this runner holds in the responses of incomplete batches."""
 
@@ -213,9 +205,7 @@ class BatchRunner:
             self._on_complete(complete)
 
     def _submit_ready(self) -> None:
-        """Submits the operations that no longer wait for earlier ones on their slot. Those that the client may no
-        longer run fail in a later event-loop iteration.
-        """
+        """Submits the operations that no longer wait for earlier ones on their slot, if the client may still run them."""
         gateway = self._gateway
         ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
         if self._refusals and not self._deferred:

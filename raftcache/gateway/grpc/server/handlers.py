@@ -114,9 +114,7 @@ class StreamSink(Protocol):
         ...
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """Ends the stream after all queued messages, with the given error status, or with OK for None. It is called at
-        most once, and last.
-        """
+        """Ends the stream after all queued messages, with OK for None. It is called at most once, and last."""
         ...
 
     def resume(self) -> None:
@@ -142,9 +140,7 @@ class StreamHandler(Protocol):
         ...
 
     def half_close(self) -> None:
-        """Reports that the client will send no more messages. The handler completes the work in flight, and then ends
-        the stream.
-        """
+        """Reports that the client sends no more. The handler completes its work, and then ends the stream."""
         ...
 
     def sent(self, count: int) -> None:
@@ -152,15 +148,11 @@ class StreamHandler(Protocol):
         ...
 
     def drain(self) -> None:
-        """Reports that the server is stopping. The handler reads no more, responds to what it has read, and then ends
-        the stream.
-        """
+        """Reports that the server is stopping. The handler responds to what it has read, and ends the stream."""
         ...
 
     def cancel(self) -> None:
-        """Reports that the client is gone or the stream has ended. It may be called repeatedly, and the handler must
-        send nothing afterwards.
-        """
+        """Reports that the stream has ended, after which the handler sends nothing. It may be called repeatedly."""
         ...
 
 
@@ -173,9 +165,7 @@ class StreamService(Protocol):
 
 
 AwaitedMethod = Callable[[GrpcCall], Awaitable[bytes | ErrorStatus]]
-"""A rare or slow unary gRPC method, as a coroutine function that returns the serialised response or an error status. It
-raises nothing but `CancelledError`.
-"""
+"""A rare or slow unary gRPC method. It returns the serialised response, and raises nothing but `CancelledError`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,9 +178,7 @@ class Handlers:
     """`too_large(login, method, size)` returns the error for an unread request of at least `size` bytes."""
     authorizer: Authorizer
     open_methods: frozenset[str] = frozenset()
-    """The methods that a client may call without signing in. Each is an awaited or a streaming method, and its requests
-    must be small.
-    """
+    """The awaited or streaming methods that need no sign-in. Their requests must be small."""
     unary: Mapping[str, UnaryService] = field(default_factory=dict)
     awaited: Mapping[str, AwaitedMethod] = field(default_factory=dict)
     streams: Mapping[str, StreamService] = field(default_factory=dict)

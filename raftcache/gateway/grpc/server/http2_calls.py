@@ -51,9 +51,7 @@ length. 1,000 streams can thus buffer up to 64 MiB.
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
 """The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
-"""How long the server waits for the rest of a refused call's request before it sends the error. Most clients finish
-sooner.
-"""
+"""How long the server waits for the rest of a refused call's request before it sends the error."""
 RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
 """How long after a call's deadline the server itself ends it with DEADLINE_EXCEEDED. Normally the service responds
 first, because only it knows whether the request had an effect.
@@ -63,9 +61,7 @@ OPEN_MESSAGE_BYTES_MAX: Final = 4 << 10
 
 
 class CallTarget:
-    """The method and the login that a gRPC request's headers resolve to. Calls with equal headers on one connection
-    share one object.
-    """
+    """What a request's headers resolve to. Calls with equal headers on one connection share one object."""
 
     __slots__ = ("head", "login", "route")
 
@@ -101,7 +97,6 @@ class Http2Call:
         self.route = target.route
         self.login = target.login
         self.started_ns = started_ns
-        """The time at which the call's headers arrived."""
         self.expires_ns = started_ns + REQUEST_TIMEOUT_NS
         """The time at which the server ends this call with a timeout."""
         self.finished = False
@@ -117,7 +112,6 @@ class Http2Call:
 
     @property
     def address(self) -> str:
-        """The client's socket address, such as `127.0.0.1:40000`."""
         return self.connection.address
 
     @property
@@ -147,9 +141,7 @@ class Http2Call:
         raise NotImplementedError
 
     def feed(self, data: bytes) -> MessageReader:
-        """Buffers request bytes in the call's message reader, counts them for the connection, and returns the reader.
-        Raises: `WireError` if the message is too large or malformed.
-        """
+        """Buffers and counts request bytes. Raises: `WireError` if the message is too large or malformed."""
         reader = self.reader
         if reader is None:
             bytes_max = OPEN_MESSAGE_BYTES_MAX if self.route.is_open else self.connection.server.message_bytes_max
@@ -159,9 +151,7 @@ class Http2Call:
         return reader
 
     def error_status_of(self, error: WireError) -> ErrorStatus:
-        """Returns the gRPC status for a request that could not be read. If the request is too large and its method
-        requires a sign-in, the status names the size limit.
-        """
+        """Returns the status for an unreadable request. Only a client that has signed in learns the size limit."""
         if self.route.is_open or not isinstance(error, MessageTooLarge):
             return error.error_status
         handlers = self.connection.server.handlers
@@ -233,7 +223,6 @@ class RefusedCall(Http2Call):
             asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, self._on_timer)
 
     def _on_timer(self) -> None:
-        """Sends the error although the client has not finished its request."""
         self.expire()
         self.connection.flush()
 
@@ -242,7 +231,6 @@ class RefusedCall(Http2Call):
         self.stream.call = None
 
     def expire(self) -> None:
-        """Sends the call's error status, unless the call has already ended."""
         if not self.finished:
             self.on_reset()
             self.send_error(self._error_status)
@@ -263,18 +251,14 @@ class ParkedCall(Http2Call):
         self.expires_ns = min(self.expires_ns, self.deadline_ns)
         self.target = target
         self.data = bytearray()
-        """The request bytes that have arrived so far."""
         self.ended = False
-        """Whether the client has sent everything."""
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Keeps request bytes for the call that will replace this one."""
         self.data += data
         self.connection.buffered_bytes += len(data)
         self.ended = ended
 
     def on_reset(self) -> None:
-        """Stops waiting for the password check, and detaches the call and its bytes from the connection."""
         if not self.finished:
             self.finished = True
             self.stream.call = None
@@ -282,7 +266,6 @@ class ParkedCall(Http2Call):
             self.connection.forget_parked(self)
 
     def expire(self) -> None:
-        """Ends the call with DEADLINE_EXCEEDED, because its time is up before its password was checked."""
         self.on_reset()
         message = "the deadline passed while the password was being checked; nothing was done"
         self.send_error(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
@@ -361,7 +344,6 @@ class UnaryCall(Http2Call):
         self._report(error_status.code)
 
     def on_reset(self) -> None:
-        """Ends the call after a reset of its stream, and counts it as CANCELLED in the metrics."""
         if not self.finished:
             self.end()
             self._report(grpc_wire.CANCELLED)
@@ -384,7 +366,6 @@ class UnaryCall(Http2Call):
                 self.user.calls.add(-1)
 
     def expire(self) -> None:
-        """Fails with DEADLINE_EXCEEDED, whose message says whether the request may have taken effect."""
         self.fail(
             ErrorStatus(
                 grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not"
@@ -441,7 +422,6 @@ class StreamCall(Http2Call):
         self._handler: StreamHandler | None = None
         self._head_sent = False
         self._client_ended = False
-        """Whether the client has ended its side of the stream."""
         self._half_close_reported = False
         """Whether the handler was told, by `half_close`, that the client has sent its last message."""
         self._deferred = False
@@ -499,9 +479,7 @@ class StreamCall(Http2Call):
             authorizer.when_ready(self.login, self._on_password_checked)
 
     def _on_password_checked(self) -> None:
-        """Continues to read after the stream has waited for a password check. If the check was refused because too many
-        were waiting, the handler gets `Overloaded` from the authorizer.
-        """
+        """If too many checks were waiting, the handler gets `Overloaded` from the authorizer."""
         self._deferred = False
         if not self.finished and self._handler is not None:
             self._read_supervised(self._handler)
@@ -519,7 +497,6 @@ class StreamCall(Http2Call):
             self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
-        """Continues to read after the time budget ran out."""
         self._deferred = False
         self.read()
         self.connection.server.schedule_flush(self.connection)

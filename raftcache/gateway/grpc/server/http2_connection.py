@@ -63,20 +63,14 @@ if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 
 UNSENT_BYTES_MAX: Final = 128 << 20
-"""The most bytes of responses that may wait on one connection for a client that does not read them. With the default
-`limits.batch_reply_bytes_max`, four responses of the maximum size fit.
-"""
+"""The most bytes of responses that may wait on one connection for a client that does not read them."""
 SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
 of the largest size."""
 ANONYMOUS_SLICE_BYTES: Final = 1 << 10
-"""The bytes that are parsed between two checks of the time budget, on a connection that has not signed in. They are
-enough for the headers of a call that signs in.
-"""
+"""Replaces `SLICE_BYTES` until a connection has signed in. It is enough for the headers of such a call."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
-"""The size of the transport's write buffer at which it signals back-pressure. It is a few milliseconds of a gigabit
-link.
-"""
+"""The transport signals back-pressure at this size, which is a few milliseconds of a gigabit link."""
 HOUSEKEEPING_NS: Final = 1 * NS_PER_SECOND
 """The interval between two checks of a connection's keepalive, preface and shutdown timeouts."""
 PREFACE_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
@@ -122,7 +116,6 @@ class GrpcConnection(asyncio.Protocol):
         self.buffered_bytes = 0
         """The bytes of request messages that are incomplete, or that their handler does not accept yet."""
         self.held_bytes = 0
-        """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
         self.user = server.clients.nobody
         """The first user who has signed in on this connection."""
         self.reservations: dict[Http2Call, Reservation] = {}
@@ -170,9 +163,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Registers the connection with its listener. It aborts the connection if the listener refuses it, or if TLS
-        has not negotiated HTTP/2.
-        """
+        """Registers the connection, or aborts it if the listener refuses it or TLS has not negotiated HTTP/2."""
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         peer = transport.get_extra_info("peername")
@@ -219,7 +210,6 @@ class GrpcConnection(asyncio.Protocol):
             self._parse(data)
 
     def budget(self) -> SharedBudget:
-        """Returns the time budget for reading from this connection."""
         return self.server.anonymous_budget if self._anonymous else self.server.budget
 
     def _parse(self, data: bytes) -> None:
@@ -263,7 +253,6 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancels all calls of the closed connection, and removes it from its listener."""
         self._transport, self._unparsed = None, b""
         self._on_events(self.http2.end(0, ""))
         for call in list(self.reservations):
@@ -271,9 +260,7 @@ class GrpcConnection(asyncio.Protocol):
         self._listener.unregister(self)
 
     def flush(self) -> None:
-        """Writes all pending frames to the transport, and reports the connection's memory use to the limiter. A
-        connection that is shutting down is closed after its last stream.
-        """
+        """Writes all pending frames, reports the memory, and closes an ending connection after its last stream."""
         transport, sender = self._transport, self.http2.sender
         if transport is None or self._half_closed_ns:
             return
@@ -399,7 +386,6 @@ class GrpcConnection(asyncio.Protocol):
     # --- Signing in ---------------------------------------------------------------------------------------------------
 
     def _login_of(self, authorization: bytes) -> Login:
-        """Returns the `Login` for the calls on this connection whose `authorization` header has this value."""
         return self._logins.login_of(self.address, authorization, self._certificate_names)
 
     def _park(self, call: ParkedCall) -> None:
@@ -451,9 +437,7 @@ class GrpcConnection(asyncio.Protocol):
         return self.http2.sender.unsent > UNSENT_BYTES_MAX
 
     def full_error_status(self) -> ErrorStatus:
-        """Returns the status that replaces a response which is dropped because the client does not read. It is
-        `OutcomeUnknown`, because the request may have taken effect.
-        """
+        """Returns the status that replaces a response for which a client that does not read has no room."""
         unsent = self.http2.sender.unsent
         return self.server.handlers.error_status(
             OutcomeUnknown(
@@ -468,9 +452,7 @@ class GrpcConnection(asyncio.Protocol):
         self._limit_error = error
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Ends the calls whose deadline has passed. Once a second it also sends keepalive pings, and enforces the
-        timeouts of the preface, of signing in, of pings and of a shutdown.
-        """
+        """Ends the calls whose deadline has passed, and once a second enforces the connection's own timeouts."""
         if self.http2.streams:
             self._expire(now_ns)
             self._revoke_stalled_overdraft(now_ns)
@@ -528,7 +510,6 @@ class GrpcConnection(asyncio.Protocol):
         )
 
     def _expire(self, now_ns: int) -> None:
-        """Ends the calls whose `expires_ns` has passed."""
         late = [call for call in self.calls() if call.expires_ns <= now_ns]
         for call in late:
             call.expire()
