@@ -4,6 +4,7 @@
 - `run`: the program behind `make bench-details`.
 - `suite`: the parts that `run` runs.
 - `cold`: the runs with more data than memory.
+- `heavy`: large calls, and what heavy clients do to others.
 - `features`: programs that each measure one feature.
 - `operations`: programs that each measure an operation on a cluster.
 - `cpu`: programs that measure CPU time.

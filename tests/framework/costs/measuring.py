@@ -54,12 +54,12 @@ def cost_of(cluster: Cluster, act: Callable[[], object]) -> Cost:
     node.
     """
     (node,) = cluster.nodes
-    _read_meter(node)
-    samples, done = [_anonymous_bytes(node)], threading.Event()
+    read_meter(node)
+    samples, done = [anonymous_bytes(node)], threading.Event()
 
     def sample() -> None:
         while not done.wait(SAMPLE_SECONDS):
-            samples.append(_anonymous_bytes(node))
+            samples.append(anonymous_bytes(node))
 
     sampler = threading.Thread(target=sample)
     sampler.start()
@@ -70,7 +70,7 @@ def cost_of(cluster: Cluster, act: Callable[[], object]) -> Cost:
     finally:
         done.set()
         sampler.join()
-    return Cost(**_read_meter(node), memory_bytes=max(samples))
+    return Cost(**read_meter(node), memory_bytes=max(samples))
 
 
 def bugs_of(node: Node) -> list[dict[str, object]]:
@@ -78,7 +78,8 @@ def bugs_of(node: Node) -> list[dict[str, object]]:
     return [line for line in node.history() if line.get("event") in BUG_EVENTS]
 
 
-def _read_meter(node: Node) -> dict[str, int]:
+def read_meter(node: Node) -> dict[str, int]:
+    """Returns the costs of a metered node's costliest turns since the last call."""
     report = node.directory / "meter.json"
     report.unlink(missing_ok=True)
     node.send(signal.SIGUSR1)
@@ -88,7 +89,8 @@ def _read_meter(node: Node) -> dict[str, int]:
     return largest
 
 
-def _anonymous_bytes(node: Node) -> int:
+def anonymous_bytes(node: Node) -> int:
+    """Returns the node's memory without mapped files, or 0 while it does not run."""
     assert node.process is not None
     with contextlib.suppress(OSError, IndexError):  # It is being restarted.
         return int(Path(f"/proc/{node.process.pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
