@@ -5,7 +5,7 @@
 # UV= make setup                            installs with pip even if uv is installed
 # PYTEST_ARGS="-k vote -x" make test        passes arguments to pytest
 # make sim NATIVE=1                         runs the compiled build; so do demo, jepsen and languages
-# make bench NATIVE=0                       runs the interpreted build; so do the other benchmarks and redis-suites
+# make bench NATIVE=0                       runs the interpreted build; so do the other benchmarks, redis-suites and redis-sizes
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -143,7 +143,7 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
-CHECKS := test-long oldest newest test-release wheels redis-suites zoo sim fuzz jepsen languages flips power-cuts test-deploy
+CHECKS := test-long oldest newest test-release wheels redis-suites redis-sizes zoo sim fuzz jepsen languages flips power-cuts test-deploy
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
 OPTIONS_languages = NATIVE=1
@@ -194,6 +194,11 @@ conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with sev
 redis-suites: NATIVE ?= 1
 redis-suites: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
 	$(RUN) -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
+
+# make redis-sizes SCENARIOS="bullmq rq-due" SCALE=0.1  runs the scenarios whose names begin so, at a tenth of their sizes
+redis-sizes: NATIVE ?= 1
+redis-sizes: native-tree .venv-redis/.installed $(patsubst %,tests/redis_suites/programs/%/node_modules/.installed,bullmq socketio) ## Run Redis programs at production sizes, and compare with Valkey.
+	$(RUN) -m tests.redis_suites.real_sizes $(if $(SCALE),--scale $(SCALE)) $(SCENARIOS)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,
 # and the FastAPI example, whose instrumentation pins another release of OpenTelemetry.

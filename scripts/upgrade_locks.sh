@@ -27,7 +27,7 @@ for group in fuzz proto site; do
     compile --group "$group" -o "requirements/$group.txt"
 done
 compile --group release -c requirements/dev.txt -o requirements/release.txt
-for folder in clients/nodejs examples/redis/express tests/redis_suites/programs/bullmq; do
+for folder in clients/nodejs examples/redis/express tests/redis_suites/programs/{bullmq,socketio}; do
     (cd "$folder" && npm install --package-lock-only --ignore-scripts --silent --no-audit --no-fund)
 done
 git diff --stat -- requirements examples tests/redis_suites

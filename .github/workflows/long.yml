@@ -20,6 +20,7 @@ jobs:
       matrix:
         checks:
           - test-long redis-suites
+          - redis-sizes
           - oldest newest test-release wheels
           - zoo sim fuzz
           - jepsen languages flips power-cuts
@@ -44,8 +45,8 @@ jobs:
           sudo apt-get update
           grep -hv '^chromium' requirements/debian{,-check,-redis}.txt | xargs sudo apt-get install --yes --no-install-recommends
           sudo systemctl stop haproxy prometheus prometheus-redis-exporter redis-server
-          conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge grpcurl micromamba
-          sudo ln -s "$RUNNER_TEMP/conda/bin/"{grpcurl,micromamba} /usr/local/bin/
+          conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge grpcurl micromamba valkey-server=9
+          sudo ln -s "$RUNNER_TEMP/conda/bin/"{grpcurl,micromamba,valkey-server} /usr/local/bin/
       - name: Prepare for Ubuntu's Docker and for Debian trees
         if: matrix.checks == 'test-deploy'
         run: |
@@ -65,5 +66,6 @@ jobs:
           path: |
             build/check-long
             build/redis-suites/*.tsv
+            build/redis-sizes
             build/screenshots
             jepsen-style/runs
