@@ -290,7 +290,7 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-collections bench-details bench-cold bench-recovery bench-large bench-pairs soak: NATIVE ?= 1
+bench bench-collections bench-details bench-cold bench-recovery bench-large bench-neighbours bench-pairs soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
@@ -323,6 +323,10 @@ bench-recovery: native-tree ## Take 4 GB through crashes, a lost disk and a back
 # make bench-large BENCH_ARGS="keys store --scale 0.1"     runs the calls with these words in their names, at a tenth of their size
 bench-large: native-tree ## Time calls with 16 MiB values, 200,000 keys and more beside Valkey.
 	$(RUN) -m benchmarks.heavy.large_calls --output $(RESULTS)/large-$$(date +%FT%H%M).json $(BENCH_ARGS)
+
+# make bench-neighbours BENCH_ARGS="large-jobs idle"        runs the clients with these words in their names
+bench-neighbours: native-tree ## Measure a quiet user beside heavy and hostile clients of the same shard.
+	$(RUN) -m benchmarks.heavy.neighbours --output $(RESULTS)/neighbours-$$(date +%FT%H%M).json $(BENCH_ARGS)
 
 # make soak MINUTES=30
 soak: native-tree ## Check that memory and latency stay flat under a long load (30 minutes).
