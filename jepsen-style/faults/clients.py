@@ -40,8 +40,7 @@ leader steps down. Long ones outlast an election.
 """
 CONNECT_SECONDS = 0.4
 REDIS_SECONDS = 5.0
-"""The timeout of a Redis command. It exceeds `redis.deadline_ms`, so that the gateway's own timeout errors are checked
-too.
+"""The timeout of a Redis command. It exceeds `redis.deadline_ms`, so that the gateway's own timeouts occur too.
 """
 EXCHANGE_SECONDS = 15.0
 """The timeout of an `Exchange`. It outlasts an election on a slow machine, because a client that hangs up during a BRPOP

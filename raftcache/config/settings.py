@@ -723,13 +723,13 @@ class RedisSection:
     """The settings of the Redis protocol, on the ports `listen.redis` and `listen.redis_cluster`."""
 
     deadline_ms: int = field(
-        default=4_000,
+        default=90_000,
         metadata=_duration_ms(
             100,
             600_000,
-            description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. "
-            "Keep it above the time of an election, and below the clients' socket timeout: a client "
-            "that times out may send a write twice.",
+            description="How long a command waits, for a leader or behind other commands, before its connection is "
+            "closed. The time in which it makes progress does not count. The default lets workers "
+            "outlive a minute without a majority.",
         ),
     )
     database_kind: str = field(
@@ -756,10 +756,10 @@ class RedisSection:
         ),
     )
     script_cpu_ms: int = field(
-        default=1000,
+        default=10_000,
         metadata=_duration_ms(
             20,
-            2000,
+            600_000,
             description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes "
             "about 25 us of it. The other scripts of the same user, and the transactions of the same "
             "slot, wait while one runs.",
@@ -783,6 +783,10 @@ class RedisSection:
     """
     turn_us: int = field(default=5_000, metadata=_duration_us(0, 100_000))
     """The time budget of each part of the Redis server in one turn, which is half of the turn's."""
+
+    @property
+    def deadline_ns(self) -> int:
+        return self.deadline_ms * 1_000_000
 
     @property
     def turn_ns(self) -> int:

@@ -50,13 +50,13 @@ class ResponseBudget:
 
 @dataclass(slots=True, eq=False)
 class Latch:
-    """A short-lived claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
+    """A claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
     an optimistic transaction can commit without a conflict. See `latches`.
     """
 
     keys: set[bytes]
-    deadline_ns: int
-    """When the latch lapses if its transaction has not released it, on the monotonic clock."""
+    is_released: bool = False
+    """Its owner sets this when the transaction has ended, in whatever way."""
 
 
 @dataclass(slots=True, eq=False)
@@ -101,6 +101,10 @@ class Request:
     """
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
+    stall_timeout_ns: int = 0
+    """If not 0, a proposed write's deadline stays this far ahead while its replica keeps applying entries, and the write
+    fails as soon as that replica stops leading.
+    """
     namespaces_epoch: int = ANY_EPOCH
     """The epoch of the namespace list in which the operation's namespace was looked up. It defaults to the node's epoch
     at submission. A write that waits between lookup and submission must set it, because the list may change meanwhile.

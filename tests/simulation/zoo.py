@@ -54,7 +54,9 @@ from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.commit_builder import CommitBuilder
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
@@ -1295,6 +1297,20 @@ def retried_pop_applied_twice(patch: Patches) -> None:
         original(self, slot_request, error if error.definite else Unavailable(error.message))
 
     original = patch.set(Dispatcher, "on_error", on_error)
+
+
+@_bug("a retry gets whatever the attempt that it has joined responds", "thesis §6.3", "tests")
+def retry_takes_unlogged_response(patch: Patches) -> None:
+    def respond(self: RunningCall, outcome: bytes | RaftCacheError) -> None:
+        self.is_logged = True
+        original(self, outcome)
+
+    original = patch.set(RunningCall, "respond", respond)
+
+
+@_bug("the commands of a client that has gone are sent after an outage", "a retry storm's late writes", "tests")
+def commands_outlive_their_client(patch: Patches) -> None:
+    patch.set(ClientState, "has_given_up", lambda self: False)
 
 
 @_bug("a commit does not check that its collections are the versions that it has read", "a lost update", "hash")

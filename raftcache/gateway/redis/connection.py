@@ -4,7 +4,7 @@ Rules of this file:
 - Clients resend the commands that a closed connection left without reply. So a connection that closes gracefully first
   replies to everything that it has received.
 - Complete commands that have arrived are run even if the client has disconnected. The connection counts against the
-  limits of its listener until the last of them has started. A blocking command, and all behind it, are dropped instead.
+  limits of its listener until the last of them has started. Those behind a blocking or stalled one are dropped instead.
 - A blocked client's socket is always read, because its end may come behind any amount of further commands.
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
@@ -54,6 +54,7 @@ UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
 UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
 KEEPALIVE_PROBES: Final = 4
+TCP_ESTABLISHED: Final = b"\x01"
 LAST_READS_MAX: Final = 128
 """The maximum number of reads that drain a failed socket. At `READ_AHEAD_BYTES_MAX` each they cover 32 MiB, the largest
 receive buffer that Linux has by default.
@@ -319,7 +320,7 @@ class RedisConnection(ClientSocket):
         """Starts as many commands as one event-loop iteration allows. Returns True if there is nothing more to start,
         because the input holds no complete command or the connection is quitting.
         """
-        if self._scheduler.is_node_removed:
+        if self._scheduler.is_node_removed or self.client.has_given_up():
             self._quitting = True
         parser, client = self._parser, self.client
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
@@ -420,6 +421,11 @@ class RedisConnection(ClientSocket):
         elif self._closed_ns or self._unsent_bytes or (self.held_bytes and self.client.blocking is None):
             # The transport does not say when its buffer has drained.
             self.request_turn()
+            if not (self._reading or self.hung_up) and self.is_open():
+                # Nor does it notice a hang-up behind input that it has not read.
+                tcp = self._transport.get_extra_info("socket")
+                if tcp is not None and tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != TCP_ESTABLISHED:
+                    self._hang_up()
 
     def _abort_unauthenticated(self, reason: str) -> None:
         self._listener.limiter.on_refused(self.address, "", f"the Redis client has not signed in, and {reason}")

@@ -69,7 +69,7 @@ class RedisServer:
         self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
-        self._executor = CallExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
+        self._executor = CallExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings)
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
@@ -173,6 +173,7 @@ class RedisServer:
     ) -> None:
         self.env.gateway.in_flight.bytes -= call.size
         if error is None:
+            call.deadline_ns = self.env.gateway.clock.monotonic_ns() + call.timeout_ns  # The transfer was progress.
             self._start_call(from_node, call, done)
         else:
             done(error)

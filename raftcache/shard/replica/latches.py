@@ -8,10 +8,9 @@ Once the first write has its reply, all earlier writes are applied. So the keys 
 Rules of this file:
 - the write that acquires a latch queues like any other, so transactions and plain writes alternate;
 - clients' writes keep their order: those behind a blocked one wait too;
-- a latch exists only in the leader's memory, and has a deadline. It helps progress; safety never depends on it.
+- a latch exists only in the leader's memory, until its transaction ends. It helps progress; safety never depends on it.
 """
 
-from raftcache.clock import Clock
 from raftcache.ids import Slot
 from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Latch, Request
@@ -22,8 +21,7 @@ from raftcache.statemachine.operations import CommitPart, PutMany, Renew
 class Latches(WriteGate):
     """The latches in force at one leader. Each holds back other writes to a slot until a transaction has committed."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self.by_slot: dict[Slot, Latch] = {}
 
     def on_proposed(self, slot: Slot, latch: Latch) -> None:
@@ -42,9 +40,7 @@ class Latches(WriteGate):
         return isinstance(request.operation, (Renew, CommitPart))
 
     def is_in_force(self) -> bool:
-        """Drops the latches whose deadline has passed, and returns whether any are left."""
-        now_ns = self._clock.monotonic_ns()
-        self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if latch.deadline_ns > now_ns}
+        self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if not latch.is_released}
         return bool(self.by_slot)
 
     def blocks(self, request: Request) -> bool:

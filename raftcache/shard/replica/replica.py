@@ -191,6 +191,7 @@ class Replica:
         then does not campaign, and fails its proposed writes unless it still leads.
         """
         self.raft.log.write_stalled = log_hangs
+        self.writes.check_stalls(now_ns, has_applied=self._has_applied_in_tick)
         self.raft.log.defers_apply = self._has_applied_in_tick = False
         if log_hangs and not self.is_leader:
             # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the

@@ -26,6 +26,7 @@ from raftcache.errors import (
 from raftcache.ids import NO_USER, Index, ShardId, Term, UserId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
+from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.replica.batch_results import match_results
 from raftcache.shard.replica.in_flight_limit import InFlightLimit
@@ -94,7 +95,7 @@ class PendingWrites:
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
-        self._latches = Latches(env.clock)
+        self._latches = Latches()
         self._clock_gate = ClockGate(raft, shard_clock)
         self._eviction_gate = EvictionGate()
         self._gates: list[WriteGate] = [self._clock_gate]
@@ -401,6 +402,16 @@ class PendingWrites:
             for request in batch:
                 if not request.replied and (request.idempotency is not None or not request.operation.may_change()):
                     self._pending.fail(request, Unavailable("its leader has lost the majority"), self._shard)
+
+    def check_stalls(self, now_ns: int, *, has_applied: bool) -> None:
+        """Applies `Request.stall_timeout_ns` at a tick. `has_applied` says whether the last tick has seen progress."""
+        for (_, term), batch in self._proposed.items():
+            leads = term == self._raft.term and self._raft.role is RaftRole.LEADER
+            for request in batch:
+                if request.stall_timeout_ns and not leads:
+                    self._pending.fail(request, Unavailable("its leader has stepped down"), self._shard)
+                elif request.stall_timeout_ns and has_applied:
+                    request.deadline_ns = now_ns + request.stall_timeout_ns
 
     def drop_replied(self) -> None:
         """Forgets the queued writes, and the proposals of older terms, that nobody waits for."""

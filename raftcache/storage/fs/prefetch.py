@@ -87,8 +87,6 @@ class Prefetcher:
         self.read_bytes = 0
         self.busy_ns = 0
         """The total time during which reads were in flight."""
-        self.cold_seconds = 0
-        """Counts down from `AVERAGED_SECONDS` after the last read has started."""
         self.major_faults = major_faults
         self._clock = clock
         self._call_soon = call_soon
@@ -175,7 +173,6 @@ class Prefetcher:
         if now_ns - self._totals[-1][0] >= NS_PER_SECOND:
             if not self._in_flight or self.read_bytes >= self._period_end_bytes:
                 self._recent, self._period_end_bytes = {}, self.read_bytes + PERIOD_BYTES
-            self.cold_seconds = max(0, self.cold_seconds - 1)
             self._totals.append((now_ns, self.busy_ns, self.major_faults()))
         if self.pending_ns() >= SLOW_READ_NS:
             self._requested.clear()
@@ -230,7 +227,6 @@ class Prefetcher:
         file, offset, size = read
         self._in_flight[read] = queue
         self._in_flight_bytes += size
-        self.cold_seconds = AVERAGED_SECONDS
         file.start_read(offset, size)
 
     def _await_reads(self) -> None:

@@ -72,7 +72,7 @@ def test_collections_survive_an_interrupted_restore(
     assert run("backup", "restore", str(tmp_path)).exit_code
     states = machines(new, 3)
     pages = [machine.keys_in(PAGES) for machine in states]
-    assert wire.call("HLEN kept").startswith("TRYAGAIN")
+    assert new.connect(new.nodes[1]).times_out("HLEN kept")
     assert any(machine.keys_in(GARBAGE) for machine in states)
     assert pages == [machine.keys_in(PAGES) for machine in states]
     clock.advance_ns(100 * 10**9)

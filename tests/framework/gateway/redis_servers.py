@@ -22,6 +22,7 @@ import pytest
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.roles import Role
 from raftcache.config.settings import Config, LimitsSection, RedisSection
+from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking import messages
@@ -32,6 +33,7 @@ from raftcache.gateway.redis.server import RedisServer
 from raftcache.ids import ShardId
 from raftcache.server.listeners import build_routes
 from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.messages import FORWARD
 from tests.framework.auth import AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
@@ -55,6 +57,7 @@ class Wire:
         self.servers, self.connection, self.host = servers, connection, host
         self.received = bytearray()
         self.closed = False
+        self.tcp_state = b"\x01"
         self._reader = hiredis.Reader(replyError=str)
         self._replies: list[object] = []
         connection.connection_made(self)
@@ -74,6 +77,12 @@ class Wire:
     def call(self, command: Words) -> object:
         return self.pipeline(command)[0]
 
+    def times_out(self, *commands: Words) -> bool:
+        """Sends the commands, waits until the node closes the connection, and returns whether no reply has come."""
+        self.send(*commands)
+        self.servers.until(lambda: self.closed)
+        return not self._replies
+
     def write(self, data: bytes) -> None:
         self.received += data
         self._reader.feed(data)
@@ -81,7 +90,7 @@ class Wire:
             self._replies.append(reply)
 
     def get_extra_info(self, name: str) -> object:
-        tcp = SimpleNamespace(fileno=lambda: 9, setsockopt=lambda *_: None)
+        tcp = SimpleNamespace(fileno=lambda: 9, setsockopt=lambda *_: None, getsockopt=lambda *_: self.tcp_state)
         return {"peername": (self.host, 50_000), "sockname": ("127.0.0.1", 7403), "socket": tcp}.get(name)
 
     def get_write_buffer_size(self) -> int:
@@ -124,6 +133,9 @@ class RedisServers:
         self.nodes = self.cluster_class(count, init=False, **engine_settings)
         self.settings = replace(settings, database_kind=kind)
         self.by_node: dict[InProcessNode, RedisServer] = {}
+        self.silent_ticks_max = 10
+        """A request to a leader that is held back or lost fails after so many ticks, as its connection would break."""
+        self._silent_ticks: dict[int, int] = {}
         self._timers: list[tuple[InProcessNode, int, Callable[[], None]]] = []
         for node in self.nodes:
             node.clock.jump_wall_ms(1_700_000_000_000)
@@ -201,6 +213,7 @@ class RedisServers:
 
     def tick(self) -> None:
         self.nodes.tick()
+        self._break_silent_connections()
         timers, self._timers = self._timers, []
         for node, due_ns, callback in timers:
             if due_ns <= node.clock.monotonic_ns():
@@ -208,6 +221,16 @@ class RedisServers:
             else:
                 self._timers.append((node, due_ns, callback))
         self.nodes.run()
+
+    def _break_silent_connections(self) -> None:
+        nodes, before, self._silent_ticks = self.nodes, self._silent_ticks, {}
+        held = {id(call) for call in nodes.held}
+        for call in [each for each in nodes.calls if each.kind in (LEADER_CALL.number, FORWARD.number)]:
+            is_cut = nodes[call.target].server is None or nodes.is_cut(call.target, call.origin.node)
+            if is_cut or call.is_lost or id(call) in held or id(call) in before:
+                self._silent_ticks[id(call)] = before.get(id(call), 0) + 1
+                if self._silent_ticks[id(call)] >= self.silent_ticks_max:
+                    call.answer(OutcomeUnknown(f"the connection to node {call.target} has ended"))
 
     def until(self, condition: Callable[[], bool]) -> None:
         self.nodes.run()

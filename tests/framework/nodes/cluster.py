@@ -149,6 +149,8 @@ class RecordedRpc:
     generation: int
     on_reply: Callable[[bytes | RaftCacheError], None]
     over: bool = False
+    is_lost: bool = False
+    """Whether `lose_answers` has dropped the response."""
 
     def answer(self, outcome: bytes | RaftCacheError) -> None:
         if not self.over and self.origin.generation == self.generation:
@@ -547,7 +549,8 @@ class InProcessCluster:
         def answer(reply: bytes | RaftCacheError) -> None:
             if isinstance(reply, bytes):
                 self.answer_bytes_max = max(self.answer_bytes_max, len(reply))
-            if not self.lose_answers(call):
+            call.is_lost = self.lose_answers(call)
+            if not call.is_lost:
                 self.post(target, call.origin.node, lambda _: call.answer(reply))
 
         def arrive(peer: InProcessNode) -> None:

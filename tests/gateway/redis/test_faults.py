@@ -131,12 +131,12 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
-    """Merged writes with an unknown outcome are not retried singly, and the read among them reports that it had no effect."""
+    """Merged writes with an unknown outcome are not retried singly."""
     servers = RedisServers(settings=RedisSection(deadline_ms=300), kind="sharded")
     wire = servers.connect()
     servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
-    replies = wire.pipeline("SET n 0", "INCR n", "GET n")
-    assert ([b"OK", "UNCERTAIN", "TRYAGAIN"], b"1") == ([each.split()[0] for each in replies], wire.call("GET n"))
+    wire.times_out("SET n 0", "INCR n", "GET n")
+    assert (b"+OK\r\n", b"1") == (wire.received, servers.connect().call("GET n"))
 
 
 def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
@@ -158,7 +158,7 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Each APPEND replies with the true length although requests are delayed, responses lost and leaders partitioned."""
-    servers, rng = RedisServers(shards=2, settings=RedisSection()), random.Random(seed)
+    servers, rng = RedisServers(shards=2), random.Random(seed)
     nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
     nodes.hold_calls = nodes.lose_answers = lambda call: rng.random() < 0.15
@@ -197,13 +197,14 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
 
 @pytest.mark.slow
 def test_a_command_on_many_slots_has_one_deadline() -> None:
-    """A client that waits longer would time out, and send it again."""
-    servers = RedisServers(settings=RedisSection(deadline_ms=500))
+    """The slots that have not been sent yet do not wait anew."""
+    servers = RedisServers(settings=RedisSection(deadline_ms=500), kind="sharded")
     wire = servers.connect(servers.nodes[1])
     servers.nodes.isolate(servers.nodes[1])
     began_ns = servers.nodes[1].clock.monotonic_ns()
-    assert wire.call("DEL " + " ".join(map(str, range(600)))).startswith("TRYAGAIN")
-    assert servers.nodes[1].clock.monotonic_ns() - began_ns < 10**9
+    assert wire.times_out("DEL " + " ".join(map(str, range(600))))
+    servers.until(wire.connection.client.is_idle)
+    assert servers.nodes[1].clock.monotonic_ns() - began_ns < 2 * 10**9
 
 
 # --- WATCH ------------------------------------------------------------------------------------------------------------
@@ -237,10 +238,12 @@ def test_watch_goes_by_expiry_and_not_by_removal() -> None:
 
 def test_exec_aborts_after_a_watch_that_failed() -> None:
     """Some clients do not wait for the reply to WATCH."""
-    servers = RedisServers(settings=RedisSection(deadline_ms=200))
-    wire = servers.connect()
-    send_held(wire, "WATCH k")
-    assert wire.replies(1)[0].startswith("TRYAGAIN")
+    servers = RedisServers()
+    wire, in_flight = servers.connect(), servers.by_node[servers.nodes.lead()].env.gateway.in_flight
+    servers.forward_all_reads()
+    in_flight.bytes += 1 << 40
+    assert wire.call("WATCH k").startswith("TRYAGAIN")
+    in_flight.bytes -= 1 << 40
     assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
 
 

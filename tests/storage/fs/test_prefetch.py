@@ -1,6 +1,6 @@
 """The prefetcher bounds what the disk has to read, and wakes work when its pages are there."""
 
-from raftcache.storage.fs.prefetch import AVERAGED_SECONDS, BYTES_IN_FLIGHT_MAX, Prefetcher
+from raftcache.storage.fs.prefetch import BYTES_IN_FLIGHT_MAX, Prefetcher
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.nodes.cluster import Scheduler
 
@@ -33,15 +33,3 @@ def test_large_values_that_two_clients_need_are_read_once_and_a_few_at_a_time() 
     while scheduler.step():
         assert len(file.started) - len(file.finished) <= 2
     assert (offsets, [offsets, offsets]) == (file.started, woken)
-
-
-def test_a_node_counts_as_cold_only_for_a_while_after_a_read() -> None:
-    """Afterwards its clients may have deep pipelines again."""
-    scheduler, clock = Scheduler(), ManualClock()
-    prefetcher = Prefetcher(clock, scheduler.call_soon, scheduler.run_blocking, lambda: 0)
-    prefetcher.request(RecordingFile(), 0, 1)
-    for _ in range(AVERAGED_SECONDS):
-        assert prefetcher.cold_seconds
-        clock.advance_ms(1_000)
-        prefetcher.tick()
-    assert 0 == prefetcher.cold_seconds

@@ -66,9 +66,6 @@ class _Unqueued(RequestOwner):
     def on_finished(self, slot: Slot) -> None:
         """Does nothing, because no request waits for the slot."""
 
-    def time_out_overflow(self) -> None:
-        """Does nothing, because no request is held back."""
-
 
 _UNQUEUED: Final = _Unqueued()
 

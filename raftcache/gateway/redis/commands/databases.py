@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
-from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import ShardOperations, result_as
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
@@ -29,7 +28,6 @@ from raftcache.gateway.redis.execution.command_table import DeferredReply, Redis
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
-from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import CountKeys, KeyCountResult
 from raftcache.statemachine.tables.namespaces import Namespace
@@ -42,7 +40,7 @@ class DatabaseChange:
 
     def __init__(
         self,
-        services: RedisServices,
+        client: RedisClient,
         names: list[str],
         change: Callable[[NamespaceList], NamespaceList],
         done: Callable[[object], None],
@@ -50,8 +48,9 @@ class DatabaseChange:
         """Prepares a change of the databases whose namespaces are in `names`. `change` returns the changed list of
         namespaces, and may be called several times. `done` gets "OK" or an error within `redis.deadline_ms`.
         """
-        self._env = services.env
-        self._catalog = services.databases.catalog
+        self._client = client
+        self._env = client.env
+        self._catalog = client.services.databases.catalog
         self._names = names
         self._change = change
         self._done = done
@@ -64,7 +63,7 @@ class DatabaseChange:
         """The namespace numbers of the databases, both before and after the change."""
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
-        self._deadline_ns = self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
+        self._deadline_ns = self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ns
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
@@ -75,7 +74,9 @@ class DatabaseChange:
             self._on_updated(error)
 
     def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns `listed` with the change applied, unless the client already has its reply, as after a timeout."""
+        """Returns `listed` with the change applied, unless the client no longer waits for that."""
+        if self._client.has_given_up():
+            self._on_timeout()
         if self._replied:
             return listed
         changed = self._change(listed)
@@ -171,9 +172,7 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
         client.tracker.maintain_feeds()
         done(reply)
 
-    return DeferredReply(
-        lambda done: DatabaseChange(client.services, names, renumber, partial(on_flushed, done)).attempt()
-    )
+    return DeferredReply(lambda done: DatabaseChange(client, names, renumber, partial(on_flushed, done)).attempt())
 
 
 def _dbsize(client: RedisClient) -> object:

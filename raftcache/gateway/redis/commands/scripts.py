@@ -18,7 +18,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
@@ -429,7 +428,7 @@ class ScriptCommands:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         user = _user_of(client)
         request = [_parse_shebang(source)[0]]
-        deadline_ns = client.env.gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
+        deadline_ns = client.env.gateway.clock.monotonic_ns() + client.env.settings.deadline_ns
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
             if not isinstance(outcome, EncodedReply) or is_error(outcome.data):

@@ -13,6 +13,6 @@ This package runs on the node to which the client is connected.
 - `senders`: the ways in which a request travels. Each builds its attempts and reads their replies.
 - `write_queue`: holds writes until a session has a sequence number for them.
 - `call_transfer`: carries large calls to the leader in pieces, and long scripts by their hash.
-- `attempts`: detects requests whose leader has changed or is silent.
+- `attempts`: detects requests whose leader is gone.
 - `slot_request`: the request that passes through all of these, and the session that numbers it.
 """

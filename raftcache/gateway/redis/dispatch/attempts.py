@@ -1,10 +1,7 @@
 """Tracks the Redis server's requests in flight (attempts), and abandons those that will get no response.
 
-An attempt that only waits at a live leader is left alone, however long it waits, because a second copy would make the
-leader's queue longer. An attempt is abandoned, and may then be sent again, in two cases:
-
-- Another node now leads its shard.
-- Its leader is silent: that node has responded to none of this node's attempts for `SILENCE_TIMEOUT_NS`.
+An attempt at a leader is left alone however long it takes: the leader responds in the end, or else the connection to it
+breaks, which fails the attempt. It is abandoned, and may then be sent again, if another node leads its shard, or none.
 """
 
 from collections.abc import Callable
@@ -18,19 +15,15 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.request import Request
 
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
-"""The time between two checks for requests whose leader has changed or is silent: one Raft tick."""
-SILENCE_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
-"""The attempts to a leader are abandoned when it has sent no response for this long, which is about an election
-timeout.
-
-The time is measured by counting periodic checks, so a pause of this node itself does not count as silence.
-"""
+"""The time between two checks for attempts whose leader has changed: one Raft tick."""
+ELECTION_NS: Final = 1_000 * NS_PER_MS
+"""About an election timeout. It is measured by counting checks, so a pause of this node itself does not count."""
 
 
 class Attempt:
     """One request to a shard's leader that has no response yet. It carries an operation or a `LeaderCall`."""
 
-    def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
+    def __init__(self, owner: object, shard: ShardId, leader: NodeId | None) -> None:
         self.owner = owner
         """The object that waits for the response: a slot request, or a write queue if the attempt opens its session."""
         self.sender: Sender | None = None
@@ -38,16 +31,16 @@ class Attempt:
         self.shard = shard
         self.leader = leader
         """The shard's leader at the time when the attempt was sent, or None while no leader is known."""
-        self.silence_timeout_ns = silence_ns
-        """The attempt is abandoned when `silent_ns` reaches this value."""
-        self.silent_ns = 0
-        """How long this attempt has waited since the leader last responded to any request."""
+        self.led_ns = 0
+        """How long the attempt has waited while `leader` led."""
+        self.leaderless_ns = 0
+        """How long its shard has been without a known leader."""
         self.request: Request | None = None
         """The request that was submitted to this node, or None for a `LeaderCall`, which is an RPC."""
 
 
 class AttemptTracker:
-    """Tracks this node's requests in flight (attempts), and abandons those whose leader has changed or is silent."""
+    """Tracks this node's requests in flight (attempts), and abandons those whose leader is gone."""
 
     def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
         """`on_call_lost` gets each abandoned `LeaderCall`. Operations need no callback: the tracker makes their
@@ -58,36 +51,30 @@ class AttemptTracker:
         self._in_flight: dict[Attempt, None] = {}
         self._leaders: dict[ShardId, NodeId | None] = {}
         """A cache of the shard leaders that were looked up in this event-loop iteration."""
-        self._responsive: set[NodeId | None] = set()
-        """The leaders that have responded since the last check."""
+        self._checked_ns = 0
         self._checking = False
 
     def begin_turn(self) -> None:
         """Clears the cache of shard leaders at the start of an event-loop iteration."""
         self._leaders.clear()
 
-    def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Starts tracking an attempt of a request that was first sent `waited_ns` ago."""
-        attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
+    def begin(self, owner: object, shard: ShardId) -> Attempt:
+        attempt = Attempt(owner, shard, self.leader_of(shard))
         self._in_flight[attempt] = None
         if not self._checking:
             self._checking = True
             self._env.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         return attempt
 
-    def end(self, attempt: Attempt, *, responded: bool) -> bool:
-        """Stops tracking `attempt`, and returns whether it was tracked. Pass `responded` if the leader has answered it,
-        so that the leader does not count as silent.
-        """
-        if responded:
-            self._responsive.add(attempt.leader)
+    def end(self, attempt: Attempt) -> bool:
+        """Stops tracking `attempt`, and returns whether it was tracked."""
         attempt.request = None
         if attempt not in self._in_flight:
             return False
         del self._in_flight[attempt]
         return True
 
-    def _leader_of(self, shard: ShardId) -> NodeId | None:
+    def leader_of(self, shard: ShardId) -> NodeId | None:
         """Returns the cached leader of `shard`, or None if none is known."""
         if shard not in self._leaders:
             try:
@@ -97,14 +84,16 @@ class AttemptTracker:
         return self._leaders[shard]
 
     def _check(self) -> None:
-        """Abandons the attempts whose leader has changed or is silent. It repeats while any are in flight."""
+        """Abandons the attempts whose leader is gone. It repeats while any are in flight."""
         self.begin_turn()
-        responsive, self._responsive = self._responsive, set()
-        # If this node leads, then nothing can be lost on the way.
-        responsive.add(self._env.node_id)
-        lost = [attempt for attempt in self._in_flight if self._is_lost(attempt, responsive)]
-        for shard in {attempt.shard for attempt in lost if attempt.leader == self._leader_of(attempt.shard)}:
-            self._env.node.require_engine().router.invalidate_leader(shard)
+        lost = [attempt for attempt in self._in_flight if self._is_lost(attempt)]
+        self._checked_ns += CHECK_INTERVAL_NS
+        if self._checked_ns % ELECTION_NS == 0:
+            # A node without a replica hears of a new leader only if it asks.
+            slow = {attempt.shard for attempt in self._in_flight if attempt.led_ns >= ELECTION_NS}
+            for shard in sorted(slow):
+                if self.leader_of(shard) not in (None, self._env.node_id):
+                    self._env.node.require_engine().router.invalidate_leader(shard)
         for attempt in lost:
             if attempt.request is None:
                 self._on_call_lost(attempt)
@@ -116,14 +105,14 @@ class AttemptTracker:
         # Writes that wait for a sequence number have deadlines too, which the dispatcher checks in its turn.
         self._env.schedule()
 
-    def _is_lost(self, attempt: Attempt, responsive: set[NodeId | None]) -> bool:
-        """Updates how long the attempt's leader has been silent, and returns whether to abandon the attempt."""
-        leader = self._leader_of(attempt.shard)
+    def _is_lost(self, attempt: Attempt) -> bool:
+        """Counts the time since the last check, and returns whether to abandon the attempt."""
+        leader = self.leader_of(attempt.shard)
+        if leader is None:
+            attempt.leaderless_ns += CHECK_INTERVAL_NS
+            return attempt.leaderless_ns >= ELECTION_NS
         if attempt.leader is None or (attempt.request is not None and not attempt.request.started):
             # It has not left yet. The node sends it to whichever leader there will be.
-            attempt.leader, attempt.silent_ns = leader, 0
-            return False
-        if leader is not None and leader != attempt.leader:
-            return True
-        attempt.silent_ns = 0 if leader is not None and leader in responsive else attempt.silent_ns + CHECK_INTERVAL_NS
-        return attempt.silent_ns >= attempt.silence_timeout_ns
+            attempt.leader = leader
+        attempt.led_ns, attempt.leaderless_ns = attempt.led_ns + CHECK_INTERVAL_NS, 0
+        return leader != attempt.leader

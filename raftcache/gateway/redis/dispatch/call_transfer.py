@@ -23,6 +23,8 @@ from raftcache.shard.rpc.endpoint import OnResponse
 
 SHORT_BYTES_MAX: Final = 512
 """A source of up to this size is always sent, which costs no more than looking it up."""
+NO_DEADLINE: Final = 1 << 62
+"""The RPC of a call never times out. The leader enforces the call's deadline, because only it sees its progress."""
 _EVALS: Final = (b"EVAL", b"EVAL_RO")
 _HASHED: Final = b"#"
 """The prefix of the name of an EVAL that travels with a SHA-1 in place of its source."""
@@ -60,7 +62,7 @@ class CallTransfer:
             self._outgoing[call.transfer] = _OutgoingCommands(call.user, commands)
             call.commands = [] if is_large else [self._hashed(call.user, arguments) for arguments in commands]
             done = partial(self._on_response, call.transfer, done)
-        env.call_leader(call.shard, LEADER_CALL, encode_leader_call(call, now_ns), done, call.deadline_ns)
+        env.call_leader(call.shard, LEADER_CALL, encode_leader_call(call, now_ns), done, NO_DEADLINE)
 
     def _on_response(self, transfer: int, done: OnResponse[bytes], outcome: bytes | RaftCacheError) -> None:
         del self._outgoing[transfer]

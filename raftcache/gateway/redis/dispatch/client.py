@@ -15,8 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftcache.clock import NS_PER_MS
-from raftcache.errors import DeadlineExpired, Overloaded, RaftCacheError
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
@@ -64,10 +63,6 @@ small replies or are in a pinned database, where `SlotQueues` bounds the replies
 """
 VALIDATED_AT_ONCE_BYTES_MAX: Final = 1 << 20
 """A larger command is started in steps, because finding the slots of so many bytes of keys takes 4 ms."""
-FAIL_FAST_NS: Final[int] = 100 * NS_PER_MS
-"""After a command has timed out waiting for its database to be fetched or created, later commands fail without waiting
-for this long. Otherwise each command of a pipeline would wait out its own deadline.
-"""
 
 
 class _SingleKeyRequest(SlotRequest):
@@ -125,8 +120,6 @@ class RedisClient(ClientState):
         self._checked_database = ""
         """The database for which `pinned` was last updated in `_namespaces_epoch`, or ""."""
         self._namespaces_epoch = 0
-        self._given_up_ns = 0
-        """Until this time, a command fails at once instead of waiting for an unknown database."""
         self._running_count = 0
         """The number of started commands that have no reply yet."""
         self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_requests_max // 2
@@ -235,8 +228,6 @@ class RedisClient(ClientState):
             and max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
             # Deep pipelines must not bring the node to the point at which it throttles everybody.
             and limiter.in_flight < self._throttle_calls // 2
-            # Commands in flight have about the same deadline, which so many reads from the disk could miss.
-            and not self.env.node.env.prefetcher.cold_seconds
         )
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> PendingReply:
@@ -313,10 +304,9 @@ class RedisClient(ClientState):
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Fetches or creates a command's database, and retries the command later. Raises: `DeadlineExpired`."""
         error = self.services.refresh_database(self, self.transaction.selected)
-        now_ns = self.env.gateway.clock.monotonic_ns()
-        if now_ns >= pending.begun_ns + self.env.settings.deadline_ms * NS_PER_MS:
-            self._given_up_ns = now_ns + FAIL_FAST_NS
-        if now_ns < self._given_up_ns:
+        if self.env.gateway.clock.monotonic_ns() >= pending.begun_ns + self.env.settings.deadline_ns:
+            self.time_out(error.message)
+        if self.has_given_up():
             raise DeadlineExpired(error.message)
         self._exclusive = pending
         self.env.loop.call_later(RETRY_DELAY_SECONDS, partial(self._start_again, arguments, pending))
@@ -446,6 +436,8 @@ class RedisClient(ClientState):
         """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
         assert call.command.serve is not None, f"{call.command.name} is a command on keys"
         try:
+            if self.has_given_up():
+                raise DeadlineExpired("the client no longer waits")
             # The client can delay this by not reading. The dispatcher checks the rights on keys again.
             if call.command.needs not in (RequiredRight.NOTHING, RequiredRight.USER, RequiredRight.KEYS):
                 self.access.require_again(call, self.namespace)
@@ -467,6 +459,11 @@ class RedisClient(ClientState):
 
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
         """Calls `done` with `reply`. A long array is first encoded in steps."""
+        # A timer may end a command a little before its deadline.
+        if isinstance(reply, (DeadlineExpired, OutcomeUnknown, Unavailable)) and self.is_busy_since(
+            self.env.gateway.clock.monotonic_ns() - self.env.settings.deadline_ns * 9 // 10
+        ):
+            self.time_out(reply.message)
         if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
             self.env.pacer.run(self._encode_in_steps(reply), done)
         else:

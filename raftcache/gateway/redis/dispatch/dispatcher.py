@@ -6,13 +6,14 @@ Rules of this file:
 - A read stays at this node's replica if it can (`local_reads`).
 - A request's `Sender` builds each attempt and reads its reply. This module routes, numbers and retries them all alike.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
-  *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
-  client gets UNCERTAIN. A blocking command has no such deadline, because its element would be lost.
+  *in doubt*: it keeps its number, and only a result from the log ends the doubt.
+- A deadline bounds waiting, and not a call that a leader is working on. At the deadline the client's connection is closed,
+  because programs outlive that, and not an error. A blocking command has no deadline: its element would be lost.
+- Nothing more is sent for a client that has given up (`ClientState.has_given_up`).
 - A write in doubt goes to the shard of its session, even after a split has closed that shard. `WrongShard` from its log
   ends the doubt, and the write then gets a new number in a session with the slot's new owner.
 - A refused write that is not in doubt releases its number, so that it does not block the session's window.
-- A request is sent again only after a refusal without effect, or if its leader has changed or is silent (see
-  `attempts`).
+- A request is sent again only after a refusal without effect, or if its leader is gone (see `attempts`).
 - Overload is reported to the client at once, because retries would add to it.
 """
 
@@ -20,7 +21,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, cast
 
-from raftcache.clock import NS_PER_SECOND
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
     Contended,
     DatabaseKindChanged,
@@ -60,10 +61,15 @@ from raftcache.time_budget import TimeBudget
 
 RETRY_DELAY_SECONDS: Final = 0.02
 """The backoff before a failed request is sent again."""
+REVIEW_NS: Final[int] = 500 * NS_PER_MS
+"""How often the requests that wait for a leader or a sequence number are looked at, to end those that are overdue."""
+EXTENSIONS_MAX: Final = 3
+"""How often a call gets back the time that it has spent at a leader which was then lost."""
 RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
 """
+_WITHDRAWN: Final = "the client no longer waits"
 
 
 class Dispatcher(SenderContext):
@@ -80,8 +86,9 @@ class Dispatcher(SenderContext):
         """The monotonic time at the start of the current event-loop iteration."""
         self._due: list[SlotRequest] = []
         """The requests to route in the next call of `turn`."""
-        self._backing_off: list[SlotRequest] = []
-        """The requests that wait `RETRY_DELAY_SECONDS` for their next attempt."""
+        self._backing_off: dict[ShardId, list[SlotRequest]] = {}
+        """The requests that wait for their next attempt, by shard."""
+        self._retry_all_ns = self._review_queues_ns = 0
         self._write_queues: dict[tuple[ShardId, str], WriteQueue] = {}
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
@@ -109,15 +116,15 @@ class Dispatcher(SenderContext):
             due, self._due = self._due, []
             self._route(due)
             self.local_reads.submit()
+        if self._nonempty_queues and self._now_ns >= self._review_queues_ns:
+            self._review_queues()
         for queue in list(self._nonempty_queues):
             waiting = len(queue.waiting)
             if queue.session is not None:
                 self._send_writes(queue, queue.session)
-                self._refuse_overdue(queue)
             elif queue.waiting and not queue.opening:
                 queue.opening = True
-                deadline_ns = self.deadline_of(queue.waiting[0])
-                opening = OpenSession(Requester(REDIS_SERVER))
+                opening, deadline_ns = OpenSession(Requester(REDIS_SERVER)), queue.waiting[0].deadline_ns
                 self._begin_attempt(queue, queue.shard, Request(None, opening, SHARD_WIDE, deadline_ns, queue.shard))
             del self._nonempty_queues[queue]
             if queue.waiting:
@@ -148,12 +155,12 @@ class Dispatcher(SenderContext):
                 self._due = slot_requests[position:] + self._due
                 self.env.schedule()
                 return
-            slot_request.begun_ns = slot_request.begun_ns or self._now_ns
+            slot_request.deadline_ns = slot_request.deadline_ns or self._now_ns + self._timeout_ns
+            if slot_request.is_withdrawn():
+                self._give_up(slot_request, _WITHDRAWN)
+                continue
             if slot_request.session is not None:
                 self._send_attempt(slot_request, slot_request.sender)
-                continue
-            if slot_request.timed_out:
-                self.fail(slot_request, DeadlineExpired("the deadline passed while the command waited for other slots"))
                 continue
             slot_request.operation = None
             try:
@@ -189,20 +196,27 @@ class Dispatcher(SenderContext):
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
-    def _refuse_overdue(self, queue: WriteQueue) -> None:
-        """Fails the unsent writes that have waited in `queue` for three quarters of their timeout. They certainly had
-        no effect, whereas if they were sent now, they would probably time out with an unknown outcome.
-        """
-        while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
-            slot_request = queue.waiting.popleft()
-            slot_request.owner.time_out_overflow()
-            self.fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
+    def _review_queues(self) -> None:
+        """Ends the unsent writes whose deadline has passed or whose client has given up, which frees their memory."""
+        self._review_queues_ns = self._now_ns + REVIEW_NS
+        for queue in self._nonempty_queues:
+            for _ in range(len(queue.waiting)):
+                write = queue.waiting.popleft()
+                if write.deadline_ns <= self._now_ns or write.is_withdrawn():
+                    self._give_up(write, f"too many earlier writes wait for shard {queue.shard}")
+                else:
+                    queue.waiting.append(write)
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
         """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
         bytes_max = self._gateway.limits.value_bytes_max
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
+            if slot_request.is_withdrawn():
+                self._send_group(group)  # The numbers of a group are consecutive.
+                group = None
+                self._give_up(slot_request, _WITHDRAWN)
+                continue
             put = slot_request.sender.groupable_put(slot_request)
             if put is None:
                 self._send_group(group)
@@ -222,12 +236,9 @@ class Dispatcher(SenderContext):
 
     def _send_attempt(self, slot_request: SlotRequest, sender: Sender) -> None:
         """Has `sender` send a routed request, for the first time or as a retry."""
-        if slot_request.is_withdrawn():
-            self.fail(slot_request, Unavailable("the client no longer waits"))
-            return
         stamp = _session_stamp(slot_request)
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
-        sender.send(self, slot_request, self.deadline_of(slot_request), stamp)
+        sender.send(self, slot_request, slot_request.deadline_ns, stamp)
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
         request.namespaces_epoch = slot_request.namespaces_epoch
@@ -235,18 +246,14 @@ class Dispatcher(SenderContext):
 
     def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
         """Queues `request` for `shard`, with its attempt as the token. `owner` waits for the reply."""
-        attempt = self._attempts.begin(owner, shard, self._waited_ns(request.deadline_ns))
+        attempt = self._attempts.begin(owner, shard)
         request.token, attempt.request = attempt, request
         self._requests.append(request)
         return attempt
 
-    def _waited_ns(self, deadline_ns: int) -> int:
-        """Returns how long a request with this deadline has been in progress."""
-        return self._now_ns - (deadline_ns - self._timeout_ns)
-
     def call_leader(self, slot_request: SlotRequest, call: LeaderCall) -> None:
-        shard, deadline_ns = call.shard, call.deadline_ns
-        attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
+        shard = call.shard
+        attempt = self._attempts.begin(slot_request, shard)
         try:
             if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
@@ -261,7 +268,7 @@ class Dispatcher(SenderContext):
         for reply in replies:
             attempt: Attempt = reply.token
             owner, sender = attempt.owner, attempt.sender
-            self._attempts.end(attempt, responded=not isinstance(reply.result, RaftCacheError))
+            self._attempts.end(attempt)
             if sender is not None:
                 sender.on_reply(self, cast(SlotRequest, owner), reply)
             else:
@@ -287,22 +294,22 @@ class Dispatcher(SenderContext):
             self.on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
-        """Ends an attempt with `OutcomeUnknown`, because its shard's leader has changed or does not respond."""
-        self._on_call_response(
-            attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not respond")
-        )
+        self._on_call_response(attempt, OutcomeUnknown(f"shard {attempt.shard} has lost its leader"))
 
     def _on_call_response(self, attempt: Attempt, response: bytes | RaftCacheError) -> None:
         """Handles the response to a leader call, unless its attempt was abandoned."""
         slot_request = attempt.owner
         assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is not a slot request"
-        if not self._attempts.end(attempt, responded=isinstance(response, bytes)):
+        if not self._attempts.end(attempt):
             return
         self.env.schedule()
-        if not isinstance(response, bytes):
-            self.on_error(slot_request, response)
+        if isinstance(response, bytes):
+            cast(LeaderCallSender, slot_request.sender).on_response(self, slot_request, response)
             return
-        cast(LeaderCallSender, slot_request.sender).on_response(self, slot_request, response)
+        if attempt.led_ns and slot_request.extensions < EXTENSIONS_MAX and not isinstance(response, DeadlineExpired):
+            slot_request.deadline_ns += attempt.led_ns
+            slot_request.extensions += 1
+        self.on_error(slot_request, response)
 
     def on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         session = slot_request.session
@@ -315,11 +322,10 @@ class Dispatcher(SenderContext):
         elif not _should_retry(slot_request, error):
             self.fail(slot_request, error)
         elif slot_request.is_blocking():
-            slot_request.begun_ns = self._gateway.clock.monotonic_ns()
+            slot_request.deadline_ns = 0
             self._back_off(slot_request)
-        elif self._gateway.clock.monotonic_ns() >= self.deadline_of(slot_request):
-            slot_request.owner.time_out_overflow()
-            self.fail(slot_request, DeadlineExpired(error.message))
+        elif self._gateway.clock.monotonic_ns() >= slot_request.deadline_ns:
+            self._give_up(slot_request, error.message)
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
@@ -354,16 +360,23 @@ class Dispatcher(SenderContext):
         return self._gateway.routes.slot_owners()[slot_request.routed_slot] != slot_request.shard
 
     def _back_off(self, slot_request: SlotRequest) -> None:
-        """Sends a request again after `RETRY_DELAY_SECONDS`."""
+        """Sends a request again after `RETRY_DELAY_SECONDS`, or after `REVIEW_NS` while its shard has no leader."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
-        self._backing_off.append(slot_request)
+        self._backing_off.setdefault(slot_request.shard, []).append(slot_request)
 
     def _end_backoff(self) -> None:
-        """Makes the requests whose retry delay is over due for their next attempt."""
-        self._due += self._backing_off
-        self._backing_off = []
-        self.env.schedule()
+        now_ns = self._gateway.clock.monotonic_ns()
+        retries_all = now_ns >= self._retry_all_ns
+        if retries_all:
+            self._retry_all_ns = now_ns + REVIEW_NS
+        self._attempts.begin_turn()
+        for shard in list(self._backing_off):
+            if retries_all or shard < 0 or self._attempts.leader_of(shard) is not None:
+                self._due += self._backing_off.pop(shard)
+                self.env.schedule()
+        if self._backing_off:
+            self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
 
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         _release_sequence(slot_request)
@@ -371,6 +384,12 @@ class Dispatcher(SenderContext):
             self.tracker.on_written(slot_request.client, slot_request.commands, replies)
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
+
+    def _give_up(self, slot_request: SlotRequest, reason: str) -> None:
+        """Ends a request that is overdue or withdrawn. An overdue one takes its client's connection along."""
+        if not (slot_request.is_blocking() or slot_request.is_withdrawn()):
+            slot_request.client.time_out(reason)
+        self.fail(slot_request, DeadlineExpired(reason))
 
     def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         _release_sequence(slot_request)

@@ -86,7 +86,7 @@ class LocalReads:
         if read_index is not None and read_index.namespaces_epoch == read.namespaces_epoch:
             self._make_ready(read, read_index, 0)
             return True
-        consistency, deadline_ns = self._context.consistency_of(read), self._context.deadline_of(read)
+        consistency, deadline_ns = self._context.consistency_of(read), read.deadline_ns
         name = read.shard, read.namespace, consistency is Consistency.STALE
         group = self._groups.get(name)
         if group is None:
@@ -223,11 +223,9 @@ class LocalReads:
 
     def _pass_on(self, read: SlotRequest, read_index: ReadIndex, restarts: int, error: Exception) -> None:
         """Continues a read that `error` has stopped: after the disk has responded, in the executor, or at the leader."""
-        deadline_ns = self._context.deadline_of(read)
+        deadline_ns = read.deadline_ns
         if isinstance(error, NotCached) and read.parts()[0].fast_path is not None and restarts < RESTARTS_MAX:
             self._env.node.env.prefetcher.wait(partial(self._make_ready, read, read_index, restarts + 1), deadline_ns)
-        elif isinstance(error, NotCached) and read.is_bulk and len(read.parts()) > 1:
-            self._context.on_error(read, error)  # Its parts return in smaller groups, each with a deadline of its own.
         elif isinstance(error, (NotLeader, Unavailable)):
             self._on_response(read, error)
         else:
@@ -242,7 +240,7 @@ class LocalReads:
         if isinstance(response, bytes):
             LEADER_CALL_SENDER.on_response(self._context, read, response)
         elif isinstance(response, (NotLeader, Unavailable)):
-            read.needs_leader = True
+            read.needs_leader, read.deadline_ns = True, 0
             self._context.send(read)
         else:
             self._context.on_error(read, response)

@@ -13,7 +13,7 @@ from functools import partial
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import Fanout, Rounds, shards_of_namespace
-from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
+from raftcache.gateway.redis.dispatch.attempts import ELECTION_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
@@ -123,7 +123,7 @@ class _RetryTransient:
     def next_deadline_ns(self) -> int | None:
         if not self._client.connection.is_open():
             return None
-        return min(self._deadline_ns, self._clock.monotonic_ns() + SILENCE_TIMEOUT_NS)
+        return min(self._deadline_ns, self._clock.monotonic_ns() + ELECTION_NS)
 
     def on_round_done(self, proceed: Callable[[], None]) -> None:
         self._deadline_ns = self._clock.monotonic_ns() + self._timeout_ns

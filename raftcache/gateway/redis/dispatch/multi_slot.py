@@ -165,7 +165,7 @@ class MultiSlotRequest:
         for position, arguments in enumerate(refused.commands):
             part = _SlotPart(self, self._client, self._queues, refused.slot)
             part.commands, part.positions, part.keys = [arguments], [refused.positions[position]], [arguments[1]]
-            part.begun_ns = refused.begun_ns
+            part.deadline_ns = refused.deadline_ns
             parts.append(part)
         self._awaited += len(parts) - 1
         self._queues.requeue(parts, 1)

@@ -100,12 +100,6 @@ class SlotQueues(RequestOwner):
             request.merged_max, request.read_index = merged_max, None
             self._waiting[request.slot].appendleft(request)
 
-    def time_out_overflow(self) -> None:
-        for request in reversed(self._overflow):
-            if request.timed_out:
-                break
-            request.timed_out = True
-
     def on_finished(self, slot: Slot) -> None:
         if self._overflow and len(self._busy) - len(self._overflow) <= IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())

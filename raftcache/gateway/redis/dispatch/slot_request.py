@@ -7,7 +7,6 @@ A slot request holds commands of one client on one slot that take effect togethe
 
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import FastPath
@@ -76,12 +75,6 @@ class RequestOwner:
         """Puts parts of a merged request at the head of their slot's queue, to be sent `merged_max` at a time."""
         raise NotImplementedError
 
-    def time_out_overflow(self) -> None:
-        """Fails the overflow: the requests that are still unsent because too many are in flight. It is called when
-        another request times out. Otherwise a command on many slots could wait through one timeout after another.
-        """
-        raise NotImplementedError
-
 
 class SlotRequest:
     """One client's commands on one slot, which take effect atomically. It also tracks their delivery to the shard.
@@ -128,11 +121,11 @@ class SlotRequest:
         """Whether the request must go to the leader even if it only reads."""
         self.read_index: ReadIndex | None = None
         """The read index that requeued reads keep. Only the last of them holds it, so that no newer read gets it."""
-        self.timed_out = False
-        """Whether the request must fail unsent, because another request of its client has timed out."""
 
         # The dispatcher and the sender set these.
-        self.begun_ns = 0
+        self.deadline_ns = 0
+        """When the request has waited for `redis.deadline_ms`, or 0 before it is routed."""
+        self.extensions = 0
         self.namespace = 0
         self.namespaces_epoch = 0
         """The epoch of the namespace list when `namespace` was looked up. Both fields stay fixed while the write is in
@@ -166,7 +159,7 @@ class SlotRequest:
         assert session is not None, "a write in flight has no session"
         session.in_flight_bytes -= self.size
         for position, part in enumerate(parts):
-            part.namespace, part.routed_slot, part.begun_ns = self.namespace, self.routed_slot, self.begun_ns
+            part.namespace, part.routed_slot, part.deadline_ns = self.namespace, self.routed_slot, self.deadline_ns
             part.session, part.sequence, part.size = session, self.sequence + position, 0
             part.shard, part.namespaces_epoch = self.shard, self.namespaces_epoch
             part.small_reply, part.is_bulk, part.in_doubt = self.small_reply, self.is_bulk, True
@@ -196,7 +189,7 @@ class SlotRequest:
 
     def is_withdrawn(self) -> bool:
         """Returns whether the request must not be sent, or not again, because nobody would get its reply."""
-        return False
+        return self.client.has_given_up()
 
     def on_wait_hint(self, wait_hint: list[bytes]) -> None:
         """Receives what is needed to repeat a read such as XREAD that has found nothing. It precedes `succeed`."""
@@ -259,14 +252,10 @@ class SenderContext:
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         self.services = services
         self.env: RedisEnv = services.env
-        self._timeout_ns: int = services.env.settings.deadline_ms * NS_PER_MS
+        self._timeout_ns: int = services.env.settings.deadline_ns
         self.tracker: Tracker = tracker
         self.tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""
-
-    def deadline_of(self, slot_request: SlotRequest) -> int:
-        """Returns the monotonic time at which a routed request times out."""
-        return slot_request.begun_ns + self._timeout_ns
 
     def consistency_of(self, slot_request: SlotRequest) -> Consistency:
         """Returns how fresh the state must be that a request sees."""
@@ -277,7 +266,7 @@ class SenderContext:
         return Consistency.LINEARIZABLE
 
     def send(self, slot_request: SlotRequest) -> None:
-        """Queues a request. Its `succeed` or `fail` is called in a later event-loop iteration, by the deadline."""
+        """Queues a request. Its `succeed` or `fail` is called in a later event-loop iteration."""
         raise NotImplementedError
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:

@@ -43,9 +43,9 @@ class WriteQueue:
         """The size that the next reply is expected to have: the largest recent one."""
 
     def add(self, request: SlotRequest) -> None:
-        """Queues a write in the order of start times, so that a retried write gets its old place."""
-        if self.waiting and request.begun_ns < self.waiting[-1].begun_ns:
-            insort(self.waiting, request, key=_begun_ns)
+        """Queues a write in the order of deadlines, so that a retried write gets its old place."""
+        if self.waiting and request.deadline_ns < self.waiting[-1].deadline_ns:
+            insort(self.waiting, request, key=_deadline_ns)
         else:
             self.waiting.append(request)
 
@@ -68,5 +68,5 @@ class WriteQueue:
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 
-def _begun_ns(request: SlotRequest) -> int:
-    return request.begun_ns
+def _deadline_ns(request: SlotRequest) -> int:
+    return request.deadline_ns

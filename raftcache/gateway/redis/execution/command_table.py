@@ -256,8 +256,8 @@ class RedisCommand(Generic[AnyClient]):
         """Whether a RESP2 client may send the command while it has subscriptions."""
         self.pipelined = pipelined
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
-        self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
-        """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
+        self.is_fast: bool = ("fast" in self.flags or fast_path is not None) and "pubsub" not in self.flags
+        """Whether the command is cheap enough for a deep pipeline."""
         self.limits_arguments: bool = (serve is not None and not serves_in_steps) or waits is not None
         """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}

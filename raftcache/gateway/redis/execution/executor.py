@@ -20,6 +20,9 @@ Rules of this file:
 - A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
 - A call that waits for the disk may be overtaken (`cold_calls`). A connection has one call per slot in flight.
+- A call's deadline bounds its wait for its first run. After that it times out only if the disk or the log stands still.
+- A retry waits for the attempt that is still running, and gets its response if the log holds that. Otherwise it runs too,
+  because a third attempt may have committed.
 - A retried call gets `WrongShard` only from the log, because its sender concludes that no attempt has taken effect.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
@@ -29,7 +32,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import RedisSection
 from raftcache.errors import (
     CollectionChanged,
     Contended,
@@ -77,8 +80,6 @@ TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
-LATCH_NS: Final[int] = 1250 * NS_PER_MS
-"""The maximum duration of a latch. It covers one log entry, a full batch and the default `redis.script_cpu_ms`."""
 
 
 class CallExecutor:
@@ -91,12 +92,13 @@ class CallExecutor:
         table: CommandTable,
         schedule: Callable[[], None],
         on_bug: Callable[[Exception], None],
-        turn_ns: int,
+        settings: RedisSection,
     ) -> None:
         """The executor calls `schedule` when it has work. The owner must then call `turn`, which works for about
-        `turn_ns` at most, and afterwards `submit`.
+        `redis.turn_us` at most, and afterwards `submit`.
         """
-        self._budget = TimeBudget(gateway.clock, turn_ns)
+        self._budget = TimeBudget(gateway.clock, settings.turn_ns)
+        self._timeout_ns: int = settings.deadline_ns
         self._gateway = gateway
         self._node = node
         self._table = table
@@ -106,6 +108,8 @@ class CallExecutor:
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
+        self._stamped: dict[tuple[int, int], RunningCall] = {}
+        """The calls in progress that may write, by session and sequence number."""
         self._due: list[CallBatch] = []
         self._requests: list[Request] = []
         self._turn_bytes = 0
@@ -115,17 +119,34 @@ class CallExecutor:
         """Starts a call. `done` later gets the encoded `LeaderResult`, or an error. With `read_index`, a read-only call
         runs at a follower too, unless it proves to need the leader.
         """
-        gateway = self._gateway
-        if gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
+        gateway, stamp = self._gateway, call.stamp
+        number = (0, 0) if stamp is None else (stamp.session, stamp.sequence)
+        if number in self._stamped:
+            self._stamped[number].join(call, done)
+        elif gateway.in_flight.bytes > gateway.limits.in_flight_bytes_max:
             done(Overloaded("requests in flight have reached their memory limit at the replica"))
-            return
-        run = RunningCall(gateway, call, done)
-        if call.stamp is None:
-            batch = CallBatch(call, deque([run]), holds_slot=False)
+        elif stamp is None:
+            batch = CallBatch(call, deque([RunningCall(gateway, call, done)]), holds_slot=False)
             batch.read_index, batch.is_fresh = read_index, read_index is not None
             self._make_due(batch)
         else:
+            run = self._stamped[number] = RunningCall(gateway, call, partial(self._respond, number, done))
             self._enqueue(run)
+
+    def _respond(self, number: tuple[int, int], done: OnResponse[bytes], outcome: bytes | RaftCacheError) -> None:
+        """Passes on the outcome of a call that may write, and continues the retry that has waited for it."""
+        run = self._stamped.pop(number)
+        done(outcome)
+        if run.retry is not None:
+            retry, on_retried = run.retry
+            if run.is_logged:
+                on_retried(outcome)
+            else:
+                retry.deadline_ns = self._next_deadline_ns()
+                self.start(retry, on_retried)
+
+    def _next_deadline_ns(self) -> int:
+        return self._gateway.clock.monotonic_ns() + self._timeout_ns
 
     def _enqueue(self, run: RunningCall) -> None:
         """Adds a call to the queue of its slot."""
@@ -183,15 +204,15 @@ class CallExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues the batch's commit or read, with the earliest deadline and oldest namespace epoch of its calls."""
-        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard)
+        """Queues the batch's commit or read, with the oldest namespace epoch of its calls."""
+        request = Request(batch, operation, batch.slot, self._next_deadline_ns(), batch.shard)
+        request.stall_timeout_ns = self._timeout_ns
         if isinstance(operation, CommitPart):
             self._set_commit_id(batch, operation.commit_id)
         else:
             request.latch = batch.latch
         request.local_only = operation.writes() or batch.read_index is None
         for run in batch.calls():
-            request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
             request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
         batch.is_committing = operation.writes()
         self._requests.append(request)
@@ -302,8 +323,9 @@ class CallExecutor:
         if run.failure is not None:
             raise run.failure
         call, now_ns = run.call, self._gateway.clock.monotonic_ns()
-        if now_ns >= call.deadline_ns:
-            raise DeadlineExpired(f"the deadline passed before the commands on slot {call.slot} had run")
+        if now_ns >= call.deadline_ns and not run.has_begun:
+            raise DeadlineExpired(f"the deadline passed behind other commands on slot {call.slot}")
+        run.has_begun, call.deadline_ns = True, now_ns + self._timeout_ns
         if run.view is None and shared.busy_keys:
             run.check_keys(self._table, shared)
             batch.check_scripts(shared, call)
@@ -373,15 +395,15 @@ class CallExecutor:
     # --- Waiting for the disk -----------------------------------------------------------------------------------------
 
     def _restart_later(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> None:
-        """Has the running call begin again when its pages are loaded. Raises: `Unavailable`."""
+        """Has the running call begin again when its pages are loaded."""
         self._request_ahead(shared, run)
         run.restarts += 1
         if batch.holds_slot:
             batch.unfinished.popleft().reset()
-            self._node.env.prefetcher.wait(partial(self._restart, run), run.call.deadline_ns)
+            self._node.env.prefetcher.wait(partial(self._restart, run), self._next_deadline_ns())
         else:
             batch.discard_run()
-            self._node.env.prefetcher.wait(partial(self._make_due, batch), run.call.deadline_ns)
+            self._node.env.prefetcher.wait(partial(self._make_due, batch), self._next_deadline_ns())
 
     def _restart(self, run: RunningCall) -> None:
         # WATCH checks absent keys only when a run begins, so no other batch may commit during that run.
@@ -391,7 +413,11 @@ class CallExecutor:
             self._enqueue(run)
 
     def _request_ahead(self, shared: BatchView, run: RunningCall) -> None:
-        """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`."""
+        """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`; `DeadlineExpired`
+        if the disk hangs.
+        """
+        if self._node.env.prefetcher.pending_ns() >= self._timeout_ns:
+            raise DeadlineExpired("the disk does not respond")
         run.request_keys(self._table, shared.reader)
         if len(run.replies) + 1 < len(run.call.commands):
             engine, now_ns = self._node.require_engine(), self._gateway.clock.monotonic_ns()
@@ -402,7 +428,7 @@ class CallExecutor:
         """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
         self._request_ahead(shared, run)
         view.is_suspended = True
-        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), run.call.deadline_ns)
+        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), self._next_deadline_ns())
         if not pause():
             raise NotCached("the command needs a page that is being read from the disk")
 
@@ -469,13 +495,14 @@ class CallExecutor:
         batch.conflicts += 1
         if batch.conflicts == CONFLICTS_MAX:
             raise Contended("other clients keep changing the keys that the command reads")
-        batch.latch = Latch(keys, self._gateway.clock.monotonic_ns() + LATCH_NS)
+        batch.latch = Latch(keys)
         self._request(batch, batch.empty_commit([]))
 
     def _succeed(self, batch: CallBatch) -> None:
         """Sends the responses of the finished calls of `batch`, which are now valid, and ends the batch."""
         for run in batch.finished:
             self._turn_bytes += len(run.response)
+            run.is_logged = run.call.is_retry or (batch.view is not None and bool(batch.view.changed))
             run.respond(run.response)
         self._end(batch)
         if batch.view is not None and batch.view.written and self.on_written is not None:
@@ -511,7 +538,7 @@ class CallExecutor:
     def _end(self, batch: CallBatch) -> None:
         """Releases the batch's latch and the calls that it has held back, and starts the next batch of its slot."""
         if batch.latch is not None:
-            batch.latch.deadline_ns = 0
+            batch.latch.is_released = True
         if batch.commit_id:
             self._set_commit_id(batch, b"")
         batches = self._batches_of_slot(batch)

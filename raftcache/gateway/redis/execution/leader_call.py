@@ -44,6 +44,7 @@ class LeaderCall:
     transfer: int = 0
     """The number under which the leader may fetch the commands (`call_transfer`), or 0 if they are complete."""
     deadline_ns: Local[int] = 0
+    """When the call has waited too long. It moves on as the call makes progress."""
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ from itertools import islice
 from random import Random
 from typing import Final
 
-from raftcache.errors import NotCached, RaftCacheError
+from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
@@ -34,6 +34,11 @@ class RunningCall:
         self.meter = CostMeter(gateway, call.size + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
+        self.has_begun = False
+        self.is_logged = False
+        """Whether the call has ended, and its session holds `response`."""
+        self.retry: tuple[LeaderCall, OnResponse[bytes]] | None = None
+        """The latest further attempt of the call, which waits for this one."""
         self.was_held = False
         """Whether the call has had to wait for a busy key (see `batch`)."""
         self.forbids_overlap = False
@@ -59,6 +64,13 @@ class RunningCall:
         self._done = done
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""
+
+    def join(self, retry: LeaderCall, done: OnResponse[bytes]) -> None:
+        """Makes another attempt with the same stamp wait for this one, in place of any that waits already."""
+        retry.commands = self.call.commands  # Its own copy would count against no limit.
+        replaced, self.retry = self.retry, (retry, done)
+        if replaced is not None:
+            replaced[1](OutcomeUnknown("the call has been sent again"))
 
     def begin(self, batch: BatchView) -> SlotView:
         """Starts a run of the commands on top of `batch`, and returns its view."""

@@ -36,8 +36,8 @@ from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
 """The longest time that one event-loop iteration spends on scripts, so that the loop's lag stays below 5 ms."""
-STUCK_NS: Final[int] = 1_000 * NS_PER_MS
-"""How long after its deadline a script's process is killed, however little CPU time it has used."""
+STUCK_NS: Final[int] = 30_000 * NS_PER_MS
+"""A script's process is killed if it is silent for this much longer than its limit of CPU time."""
 RUNNING_MAX: Final = 4
 """The most scripts that run at once. Each belongs to a different user, and may use `redis.script_memory_bytes`."""
 PROCESSES_MAX: Final = 32
@@ -55,7 +55,7 @@ class ScriptRun:
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
-    """The monotonic time after which the script is not started or, if it runs, is told to abort."""
+    """The monotonic time after which the script is not started or, if it runs, counts as stuck."""
     respond: Callable[[list[bytes]], list[bytes] | None]
     """A callback that answers a request of the running script, such as a `redis.call`. It returns None if it has not
     finished, and is then called again with the same request. If it raises a `RaftCacheError`, the script ends.
@@ -105,6 +105,7 @@ class LuaInterpreter:
         self._schedule = schedule
         self._on_bug = on_bug
         self._cpu_ms = cpu_ms
+        self._stuck_ns = STUCK_NS + cpu_ms * NS_PER_MS
         self._memory_bytes = memory_bytes
         self._message_bytes_max = message_bytes_max
         self._users: OrderedDict[int, _UserScripts] = OrderedDict()
@@ -190,12 +191,11 @@ class LuaInterpreter:
 
     def _step(self, scripts: _UserScripts, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
         """Starts `script` if necessary, and handles at most one message. Returns its outcome, or None while it runs."""
-        late, process = now_ns >= script.deadline_ns, scripts.process
-        if late and process is None:
-            return DeadlineExpired("the deadline passed while other scripts ran")
-        if now_ns >= script.deadline_ns + STUCK_NS:
-            raise DeadlineExpired("the process that runs scripts did not respond")
+        process = scripts.process
         if process is None:
+            if now_ns >= script.deadline_ns:
+                return DeadlineExpired("the deadline passed while other scripts ran")
+            script.deadline_ns = now_ns + self._stuck_ns
             process = self._process_of(script.user)
             scripts.process = process
             self._running_count += 1
@@ -203,11 +203,13 @@ class LuaInterpreter:
         message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":
-                return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
-            response = [] if late and message[0] in (b"call", b"post") else script.respond(message)
-            scripts.request = message if response is None else None
+                return EncodedReply(message[1])
+            response = script.respond(message)
+            script.deadline_ns, scripts.request = now_ns + self._stuck_ns, message if response is None else None
             if response is not None and message[0] != b"post":
                 process.send(response)
+        elif now_ns >= script.deadline_ns:
+            raise DeadlineExpired("the process that runs scripts did not respond")
         return None
 
     def _translate_error(self, error: Exception, status: int) -> RaftCacheError:

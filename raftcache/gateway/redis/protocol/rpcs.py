@@ -13,7 +13,7 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
 
 LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Runs commands at their slot's leader, by the client's deadline. It carries an encoded `LeaderCall`, and returns an
+"""Runs commands at their slot's leader, for as long as they take. It carries an encoded `LeaderCall`, and returns an
 encoded `LeaderResult`.
 """
 

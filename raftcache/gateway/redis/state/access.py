@@ -19,7 +19,6 @@ from raftcache.auth.hashing import SECRET_BYTES_MAX
 from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
-from raftcache.clock import NS_PER_MS
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
@@ -154,9 +153,7 @@ class ClientAccess:
         # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
         limiter.in_flight -= 1
         self._on_signed_in = finish
-        self._check_credentials(
-            login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ms * NS_PER_MS
-        )
+        self._check_credentials(login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ns)
 
     def _check_credentials(self, login: Login, deadline_ns: int) -> None:
         """Starts checking `login` for the waiting AUTH or HELLO, if there still is one. A node that has yet to get the

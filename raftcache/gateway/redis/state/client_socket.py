@@ -77,3 +77,6 @@ class NoSocket(ClientSocket):
 
     def request_turn(self) -> None:
         """Does nothing, because the sender of the commands gets their replies by a callback."""
+
+    def abort(self) -> None:
+        """Does nothing: the commands end with errors instead."""

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.protocol.replies import is_error
 from raftcache.gateway.redis.state.access import ClientAccess
@@ -14,6 +15,10 @@ from raftcache.gateway.redis.state.multi import MultiState
 from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.shard.request import Consistency
 
+HUNG_UP_WAIT_NS: Final[int] = 4 * NS_PER_SECOND
+"""How long the commands of a client that has hung up may wait. Some clients hang up right after they have sent their
+commands, which should outlast an election.
+"""
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
 RELEASED_AT_ONCE_MAX: Final = 4096
@@ -118,6 +123,7 @@ class ClientState:
         """The replies that are not written yet, in the order of their commands."""
         self._light_count = self._light_bytes = 0
         """The number and the `request_bytes` of the light commands in `_pending`, which keeps their arguments."""
+        self._has_given_up = False
 
     def is_resp2_subscriber(self) -> bool:
         """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
@@ -135,7 +141,25 @@ class ClientState:
 
     def is_busy_since(self, time_ns: int) -> bool:
         """Returns whether the client has been waiting for a reply since the monotonic time `time_ns` or earlier."""
-        return bool(self._pending) and self._pending[0].begun_ns <= time_ns
+        for pending in self._pending:
+            if pending.method:
+                return pending.begun_ns <= time_ns
+        return False
+
+    def has_given_up(self) -> bool:
+        """Returns whether the client's unsent commands must be dropped: one has timed out, or the client has hung up
+        and one has waited for `HUNG_UP_WAIT_NS`. That is final, so that no command runs without those before it.
+        """
+        if self.connection.hung_up and not self._has_given_up:
+            self._has_given_up = self.is_busy_since(self.env.gateway.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
+        return self._has_given_up
+
+    def time_out(self, reason: str) -> None:
+        """Closes the connection without a reply, because a command has waited for `redis.deadline_ms`."""
+        if not self._has_given_up:
+            self._has_given_up = True
+            self.env.limiter.on_refused(self.connection.address, "", f"a command exceeded redis.deadline_ms: {reason}")
+            self.connection.abort()
 
     def is_running_since(self, time_ns: int) -> bool:
         """Returns whether a non-blocking command has been running since the monotonic time `time_ns` or earlier."""

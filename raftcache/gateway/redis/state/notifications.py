@@ -13,7 +13,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
@@ -105,7 +104,7 @@ class KeyspaceNotifier:
         if self._position:
             done(None)
             return
-        self._waiting.append((env.gateway.clock.monotonic_ns() + env.settings.deadline_ms * NS_PER_MS, done))
+        self._waiting.append((env.gateway.clock.monotonic_ns() + env.settings.deadline_ns, done))
         if not self._active:
             self._maintain_watcher()
 

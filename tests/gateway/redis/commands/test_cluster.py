@@ -100,7 +100,7 @@ KEYS = [b"%d" % number for number in range(10)]
 
 
 def with_keys_at_first_node() -> tuple[RedisServers, list[Wire]]:
-    servers = RedisServers(kind="sharded", settings=RedisSection())
+    servers = RedisServers(kind="sharded", settings=RedisSection(deadline_ms=4_000))
     servers.nodes.make_leader(servers.nodes[1])
     servers.connect().pipeline(*[[b"SET", key, b"v"] for key in KEYS])
     return servers, opened(servers, *servers.nodes)
@@ -139,7 +139,7 @@ def test_nodes_that_disagree_about_the_masters_count_no_keys() -> None:
     servers, (_, stand_in, confused) = with_keys_at_first_node()
     servers.nodes.cut(servers.nodes[1], servers.nodes[3])
     assert ports(confused)[0][0] != ports(stand_in)[0][0]
-    assert str(stand_in.call("DBSIZE")).startswith("TRYAGAIN")
+    assert stand_in.times_out("DBSIZE")
 
 
 def test_abandoned_scans_displace_no_cursor_of_another_user() -> None:

@@ -47,9 +47,10 @@ def test_no_database_is_created_or_flushed_during_a_restore() -> None:
     wire.call("GET k")
     administer(servers.nodes, node.administration.backups.begin_restore(1, revision=1, saved_ms=0, auth=AuthTable()))
     before = node.engine.metadata.namespaces
-    flushed, _, read = wire.pipeline("FLUSHDB", "SELECT 3", "GET k")
-    assert "restore" in str(flushed)
-    assert "restore" in str(read)
+    assert wire.times_out("FLUSHDB")
+    wire = servers.connect()
+    wire.call("SELECT 3")
+    assert wire.times_out("GET k")
     assert before == node.engine.metadata.namespaces
 
 
@@ -100,30 +101,30 @@ def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply:
 
 
 @pytest.mark.slow
-def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
+def test_a_flush_that_has_not_reached_the_shards_gets_no_reply() -> None:
     """A change of the cluster metadata alone is not enough for the reply OK."""
-    servers = RedisServers(shards=3, settings=RedisSection())
+    servers = RedisServers(shards=3, settings=RedisSection(deadline_ms=4_000))
     assert len({servers.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
     servers.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
     for node in servers.nodes:
         node.engine.namespace_sync._update_leaders = lambda replicas: None
-    assert servers.connect().call("FLUSHDB").startswith("UNCERTAIN")
+    assert servers.connect().times_out("FLUSHDB")
 
 
 @pytest.mark.slow
-def test_without_a_majority_a_flush_is_refused_and_info_works() -> None:
-    """The refused flush does not happen later."""
-    servers = RedisServers(settings=RedisSection())
+def test_without_a_majority_a_flush_times_out_and_info_works() -> None:
+    """The flush does not happen later."""
+    servers = RedisServers(settings=RedisSection(deadline_ms=4_000))
     node = servers.nodes.lead()
     wire = servers.connect(node)
     fill(wire, 1)
     servers.nodes.isolate(node)
     assert b"loading:0" in wire.call("INFO")
-    assert wire.call("FLUSHDB").startswith("TRYAGAIN")
+    assert wire.times_out("FLUSHDB")
     servers.nodes.heal()
     for _ in range(30):
         servers.tick()
-    assert 1 == wire.call("DBSIZE")
+    assert 1 == servers.connect().call("DBSIZE")
 
 
 @pytest.mark.slow

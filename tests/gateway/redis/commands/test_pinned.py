@@ -149,12 +149,13 @@ def test_a_build_that_remembers_the_kind_of_a_database_is_caught() -> None:
 
 @pytest.mark.slow
 def test_a_pipeline_waits_once_for_a_database_that_cannot_be_created() -> None:
-    """All its commands fail at about the first one's deadline."""
+    """The connection is closed at the first command's deadline."""
     servers = RedisServers(settings=RedisSection(deadline_ms=500))
     node = servers.nodes.lead()
     wire, begun_ns = servers.connect(node), node.clock.monotonic_ns()
     servers.nodes.isolate(node)
-    assert {"TRYAGAIN"} == {reply.split()[0] for reply in wire.pipeline("SELECT 1", *["GET a"] * 20)[1:]}
+    wire.call("SELECT 1")
+    assert wire.times_out(*["GET a"] * 20)
     assert node.clock.monotonic_ns() - begun_ns < 1e9
 
 

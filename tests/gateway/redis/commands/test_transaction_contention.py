@@ -53,20 +53,22 @@ def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) 
     assert WRITES_MAX == race(Increment)[0]
 
 
-def test_a_latch_that_is_not_released_expires() -> None:
-    """Until it expires, the latch delays writes to its slot, but no read and no earlier write."""
+def test_a_latch_lasts_until_it_is_released() -> None:
+    """It delays writes to its slot, but no read and no earlier write."""
     servers = RedisServers(kind="sharded")
-    wire, leader, slot = servers.connect(), next(node for node in servers.nodes if node.leads()), slot_of(b"n")
+    wire, leader, slot, latch = servers.connect(), servers.nodes.lead(), slot_of(b"n"), Latch({b"n"})
     wire.call("SET n 0")
-    ends_ns = leader.clock.monotonic_ns() + executor.LATCH_NS
-    request = Request(
-        None, OptimisticCommit(slot, [], [], []), slot, ends_ns, local_only=True, latch=Latch({b"n"}, ends_ns)
+    commit = OptimisticCommit(slot, [], [], [], wire.connection.client.env.gateway.routes.namespace("redis-0"))
+    leader.server.submit(
+        [Request(None, commit, slot, 1 << 62, local_only=True, latch=latch)], CallbackSink(lambda _: None)
     )
-    leader.server.submit([request], CallbackSink(lambda _: None))
     assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
-    assert leader.clock.monotonic_ns() < ends_ns
-    assert 1 == wire.call("INCR n")
-    assert leader.clock.monotonic_ns() >= ends_ns
+    wire.send("INCR n")
+    for _ in range(20):
+        servers.tick()
+    assert b"0" == servers.connect().call("GET n")
+    latch.is_released = True
+    assert [1] == wire.replies(1)
 
 
 @pytest.mark.slow

@@ -219,7 +219,7 @@ def test_after_readonly_a_replica_serves_collections_without_its_leader() -> Non
     servers.connect(servers.nodes.lead()).call("HSET h f new")
     assert [b"old", b"v", None] == wire.pipeline("HGET h f", "GET k", "GET none")
     follower.replica().staleness.caught_up_ns = None
-    assert (b"v", "TRYAGAIN") == (wire.call("GET k"), wire.call("GET none")[:8])
+    assert (b"v", True) == (wire.call("GET k"), wire.times_out("GET none"))
 
 
 def test_after_readonly_a_transaction_under_watch_reads_the_current_state() -> None:

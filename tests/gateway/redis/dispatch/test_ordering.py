@@ -61,19 +61,6 @@ def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
-    """A command that reaches its deadline gets an error that says what is known, and the connection stays open."""
-    servers = RedisServers(settings=RedisSection())
-    wire = servers.connect(servers.nodes.lead())
-    wire.call("SET n 1")
-    servers.nodes.isolate(servers.nodes.lead())
-    assert ["UNCERTAIN", "TRYAGAIN", "TRYAGAIN"] == [
-        wire.call(each).split()[0] for each in ("INCR n", "GET n", "INCR n")
-    ]
-    assert not wire.closed
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("between", "reply"), [("GET k", [2]), ("SET k 1", None), ("EXPIRE k 9", None), ("DEL k", None)]
 )

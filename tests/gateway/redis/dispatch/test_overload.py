@@ -32,14 +32,13 @@ def record(servers: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRp
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
-    """The write is not resent although the leader serves other commands for three seconds first."""
-    servers = RedisServers(settings=RedisSection())
-    wire, other = warm(servers), servers.connect()
+    """The write is not resent although the leader responds to nothing for three seconds."""
+    servers = RedisServers()
+    wire, servers.silent_ticks_max = warm(servers), 100
     calls = record(servers, b"queued", hold=True)
     wire.send(command)
     servers.nodes.run()
     for _ in range(30):
-        other.call("GET warm")
         servers.tick()
     (call,) = calls
     servers.nodes.let_go(call)
@@ -49,7 +48,7 @@ def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
-    """The write does not wait until the old leader counts as silent."""
+    """The write does not wait until the connection to the old leader breaks."""
     servers = RedisServers(settings=RedisSection())
     wire, here = warm(servers), next(node for node in servers.nodes if not node.leads())
     calls = record(servers, b"queued", hold=True)
@@ -75,17 +74,6 @@ def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> N
     assert before == node.replica().commands_applied
     node.scheduler.hold = False
     assert ([b"OK"], before + 1) == (wire.replies(1), node.replica().commands_applied)
-
-
-@pytest.mark.slow
-def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
-    """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
-    servers = RedisServers(settings=RedisSection(deadline_ms=800))
-    wires = [warm(servers) for _ in range(7)]
-    record(servers, b"queued", hold=True)
-    for number, wire in enumerate(wires):
-        wire.send([b"SET", b"queued%d" % number, MIB])
-    assert ["UNCERTAIN"] * 4 + ["TRYAGAIN"] * 3 == [wire.replies(1)[0].split()[0] for wire in wires]
 
 
 def test_an_overloaded_leader_is_asked_once() -> None:

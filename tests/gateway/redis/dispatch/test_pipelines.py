@@ -58,7 +58,6 @@ def test_a_thousand_sets_are_in_flight_together_and_hold_up_no_other_client(kind
     [
         ("pinned", [b"SET", b"k", bytes(1000)], LIGHT_BYTES_MAX // 1000),
         ("pinned", script(COUNT, "n"), IN_FLIGHT_MAX),
-        ("pinned", "ZADD z 1 m", IN_FLIGHT_MAX),
         ("sharded", "GET k", IN_FLIGHT_MAX),
         ("sharded", "SET k v GET", IN_FLIGHT_MAX),
     ],

@@ -230,7 +230,7 @@ def test_a_deposed_leader_answers_no_script_from_its_own_state(command: str) -> 
     read = script("return redis.call('get', KEYS[1])", "k", command=command)
     assert (b"OK", b"old") == (wire.call("SET k old"), wire.call(read))
     servers.nodes.isolate(old)
-    assert wire.call(read).split()[0] in ("TRYAGAIN", "UNCERTAIN")
+    assert wire.times_out(read)
 
 
 @pytest.mark.slow

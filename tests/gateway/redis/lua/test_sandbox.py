@@ -143,8 +143,8 @@ def test_the_event_loop_goes_on_while_a_script_runs() -> None:
     assert [DeadlineExpired] * 2 == [type(outcome) for outcome in outcomes]
 
 
-def test_a_script_gets_no_response_after_its_deadline() -> None:
-    """A loop of calls uses little CPU time of its own, and would keep the other scripts waiting."""
+def test_a_running_script_outlasts_its_deadline() -> None:
+    """The deadline bounds only the wait for its start."""
     outcomes, calls = [], []
 
     def respond(request: list[bytes]) -> list[bytes]:
@@ -155,9 +155,11 @@ def test_a_script_gets_no_response_after_its_deadline() -> None:
     interpreter = LuaInterpreter(
         clock, lambda: None, pytest.fail, cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20
     )
-    interpreter.run(ScriptRun([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, respond, outcomes.append))
+    interpreter.run(
+        ScriptRun([b"for i = 1, 9 do redis.pcall('ping') end return 7", b"2", b"0"], 0, 3, respond, outcomes.append)
+    )
     interpreter.turn()
-    assert (3, DeadlineExpired) == (calls.count([b"call", b"2", b"ping"]), type(outcomes[0]))
+    assert b":7\r\n" == outcomes[0].data
 
 
 FUNCTIONS = (

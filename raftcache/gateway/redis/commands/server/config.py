@@ -105,7 +105,7 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
     def start(done: Done) -> None:
         if changes_database:
             change = partial(client.services.databases.with_settings, namespace, of_database)
-            DatabaseChange(client.services, [namespace], change, partial(proceed, done)).attempt()
+            DatabaseChange(client, [namespace], change, partial(proceed, done)).attempt()
         else:
             proceed(done)
 

@@ -243,12 +243,12 @@ def test_exec_tells_nothing_about_a_watched_key_that_the_user_may_not_read(serve
 
 @pytest.mark.parametrize("state", [TableState.NO_CLUSTER, TableState.MISSING])
 def test_auth_waits_until_an_empty_node_has_the_users(state: TableState) -> None:
-    """A node that has lost its data gets them within seconds. If it does not, the reply is TRYAGAIN, never WRONGPASS."""
-    servers = SecuredServers(settings=RedisSection())
+    """A node that has lost its data gets them within seconds. If it does not, the reply is never WRONGPASS."""
+    servers = SecuredServers(settings=RedisSection(deadline_ms=1_000))
     servers.auth.add_user("ada", "readwrite")
     table, auth = servers.authorizer.table, [b"AUTH", b"ada", servers.auth.tokens["ada"]]
     servers.authorizer.set_table(AuthTable(enabled=True), state)
-    assert str(servers.anonymous().call(auth)).startswith("TRYAGAIN")
+    assert servers.anonymous().times_out(auth)
 
     wire = servers.anonymous()
     wire.send(auth, "SET k v")

@@ -1,0 +1,212 @@
+"""A deadline bounds waiting and not progress: outages, slow calls, and clients that give up."""
+
+import pytest
+
+from raftcache.config.settings import RedisSection
+from raftcache.errors import OutcomeUnknown
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, script
+from tests.framework.nodes.cluster import RecordedRpc
+from tests.gateway.redis.test_faults import assert_nothing_is_held
+from tests.simulation.zoo import broken
+
+SHORT = RedisSection(deadline_ms=500)
+
+
+def let_pass(servers: RedisServers, *, seconds: float) -> None:
+    for _ in range(int(seconds * 10)):
+        servers.tick()
+
+
+def lose_majority(servers: RedisServers) -> None:
+    for node in servers.nodes:
+        servers.nodes.isolate(node)
+
+
+def leader_calls(servers: RedisServers) -> list[RecordedRpc]:
+    """Returns a list that receives each leader call between nodes from now on."""
+    calls: list[RecordedRpc] = []
+    servers.nodes.hold_calls = lambda call: bool(call.kind == LEADER_CALL.number and calls.append(call))
+    return calls
+
+
+class SlowScripts:
+    """Keeps the leader's ordinary runs of scripts from starting until `finish`, and counts them."""
+
+    def __init__(self, servers: RedisServers) -> None:
+        self.runs: list[object] = []
+        self._server = servers.by_node[servers.nodes.lead()]
+        self._server._speculator.accepts = lambda user, code: False
+        self._server._interpreter.run = self.runs.append
+
+    def finish(self) -> None:
+        interpreter = self._server._interpreter
+        del interpreter.run
+        for run in self.runs:
+            run.deadline_ns = 1 << 62
+            interpreter.run(run)
+
+
+@pytest.mark.slow
+def test_commands_outlive_a_minute_without_a_majority() -> None:
+    """With default settings, each takes effect once at any node, whether it was sent before the leader was lost or not."""
+    servers = RedisServers(settings=RedisSection())
+    commands = ["INCR n", "HINCRBY h f 1", "GET none", "DBSIZE"]
+    wires = [servers.connect(node) for node in servers.nodes for _ in range(2 * len(commands))]
+    for wire in wires:
+        wire.pipeline("SET n 0", "HSET h f 0")
+    lose_majority(servers)
+    for half in (0, 1):
+        for wire, command in zip(wires[half::2], commands * 3, strict=True):
+            wire.send(command)
+        let_pass(servers, seconds=30)
+    servers.nodes.heal()
+    assert [] == [reply for wire in wires if isinstance(reply := wire.replies(1)[0], str)]
+    assert [b"6", b"6"] == wires[0].pipeline("GET n", "HGET h f")
+    assert_nothing_is_held(servers)
+
+
+@pytest.mark.parametrize("command", ["INCR n", "HSET h f 1", "GET n", "DBSIZE"])
+def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) -> None:
+    """The commands behind the overdue one never run."""
+    servers = RedisServers(settings=SHORT)
+    wire = servers.connect(servers.nodes.lead())
+    wire.pipeline("SET n 1", "HSET h f 0")
+    lose_majority(servers)
+    assert wire.times_out(command, "PING", "SET later 1")
+    servers.nodes.heal()
+    let_pass(servers, seconds=4)
+    assert servers.connect().call("GET later") is None
+
+
+def give_up_during_an_outage(servers: RedisServers, *commands: str) -> Wire:
+    """Sends the commands when no leader is known, and returns their client after it has waited for five seconds."""
+    wire = servers.connect()
+    wire.pipeline("SET kept 1", "HSET h f 1")
+    lose_majority(servers)
+    let_pass(servers, seconds=3)
+    wire.send(*commands)
+    let_pass(servers, seconds=5)
+    return wire
+
+
+def assert_no_effect_after_the_outage(servers: RedisServers) -> None:
+    servers.nodes.heal()
+    let_pass(servers, seconds=4)
+    assert [b"1", b"1"] == servers.connect().pipeline("GET kept", "HGET h f")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["SET kept 2", "HSET h f 2", "GET kept", "DBSIZE", "FLUSHDB"])
+def test_the_unsent_commands_of_a_client_that_gave_up_have_no_effect(first: str) -> None:
+    """Nor have those that wait behind them, in the queue of their slot or unparsed."""
+    servers = RedisServers()
+    give_up_during_an_outage(servers, first, "DEL kept", "FLUSHDB", "HSET h f 3").close()
+    let_pass(servers, seconds=2)
+    assert_no_effect_after_the_outage(servers)
+    assert_nothing_is_held(servers)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_commands_that_outlive_their_client_are_noticed() -> None:
+    """This is the canary of the test above."""
+    with broken("commands_outlive_their_client"), pytest.raises(AssertionError):
+        test_the_unsent_commands_of_a_client_that_gave_up_have_no_effect("SET kept 2")
+
+
+@pytest.mark.slow
+def test_a_hang_up_behind_unread_input_is_noticed() -> None:
+    """The node has stopped reading the socket, so only the state of TCP shows it."""
+    servers = RedisServers()
+    wire = give_up_during_an_outage(servers, "DBSIZE")
+    for _ in range(4):
+        wire.send(f"SET kept {'x' * 100_000}")
+    servers.nodes.run()
+    wire.tcp_state = b"\x08"
+    wire.connection.check_timeouts(wire.connection.client.env.gateway.clock.monotonic_ns())
+    assert_no_effect_after_the_outage(servers)
+
+
+@pytest.mark.slow
+def test_the_queued_writes_of_clients_that_gave_up_are_freed_at_once() -> None:
+    """They wait behind the writes of connected clients, which fill the window."""
+    servers, value = RedisServers(), "x" * (1 << 20)
+    wires, servers.silent_ticks_max = [servers.connect() for _ in range(6)], 100
+    wires[0].call("SET k 1")
+    servers.nodes.hold_calls = lambda call: len(call.payload) > len(value)
+    for wire in wires:
+        wire.send(f"SET k {value}")
+    let_pass(servers, seconds=5)
+    wires[-1].close()
+    let_pass(servers, seconds=1)
+    assert wires[-1].connection.client.is_idle()
+
+
+@pytest.mark.interpreted
+def test_a_running_call_is_sent_once_and_outlasts_its_deadline() -> None:
+    """The leader responds to nothing for six times the deadline."""
+    servers = RedisServers(settings=SHORT)
+    wire, slow, calls = servers.connect(), SlowScripts(servers), leader_calls(servers)
+    wire.send(script(COUNT, "n"))
+    let_pass(servers, seconds=3)
+    slow.finish()
+    assert ([1], 1) == (wire.replies(1), len(calls))
+
+
+@pytest.mark.interpreted
+def test_a_retry_joins_the_running_call() -> None:
+    """The connection to the leader breaks after the call has outlasted its deadline."""
+    servers = RedisServers(settings=SHORT)
+    wire, slow, calls = servers.connect(), SlowScripts(servers), leader_calls(servers)
+    wire.send(script(COUNT, "n"))
+    let_pass(servers, seconds=1)
+    calls[0].answer(OutcomeUnknown("the connection has ended"))
+    let_pass(servers, seconds=1)
+    index = servers.nodes.lead().replica().raft.last_index
+    slow.finish()
+    assert ([1], 2, index + 1) == (wire.replies(1), len(calls), servers.nodes.lead().replica().raft.last_index)
+
+
+def test_a_retry_does_not_take_the_response_of_a_late_first_attempt() -> None:
+    """The second attempt has popped the element. The first arrives just before the third, and finds nothing."""
+    servers = RedisServers()
+    wire, nodes = servers.connect(), servers.nodes
+    wire.call("RPUSH list a")
+    nodes.hold_calls = nodes.lose_answers = lambda call: call.kind == LEADER_CALL.number
+    wire.send("LPOP list")
+    servers.until(lambda: len(nodes.held) == 2)
+    nodes.let_go(nodes.held.pop())
+    servers.until(lambda: len(nodes.held) == 2)
+    nodes.hold_calls = nodes.lose_answers = lambda call: False
+    for call in nodes.held:
+        nodes.let_go(call)
+    nodes.deliver_mail()
+    assert [b"a"] == wire.replies(1)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_retry_that_takes_any_response_is_noticed() -> None:
+    """This is the canary of the test above."""
+    with broken("retry_takes_unlogged_response"), pytest.raises(AssertionError):
+        test_a_retry_does_not_take_the_response_of_a_late_first_attempt()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("advances", [True, False])
+def test_a_commit_times_out_only_while_the_log_stands_still(advances: bool) -> None:
+    """The commit stays unapplied for eight deadlines, while its replica applies something in each tick or not."""
+    servers = RedisServers(1, settings=SHORT, sync_inline_below_us=-1)
+    node = servers.nodes[1]
+    wire, replica = servers.connect(node), node.replica()
+    wire.call("HSET h f 0")
+    node.scheduler.hold = True
+    wire.send("HINCRBY h f 1")
+    servers.nodes.run()
+    for _ in range(40):
+        replica._has_applied_in_tick = advances
+        servers.tick()
+    node.scheduler.hold = False
+    servers.until(lambda: wire.closed or wire.received.endswith(b":1\r\n:1\r\n"))
+    assert advances != wire.closed
