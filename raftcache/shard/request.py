@@ -16,9 +16,21 @@ from raftcache.errors import RaftCacheError, ResponseFull
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
-from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
+from raftcache.statemachine.operations import (
+    DeleteMany,
+    GetResult,
+    KeyOperation,
+    Operation,
+    OptimisticCommit,
+    PutMany,
+    Result,
+    SessionStamp,
+    Transaction,
+)
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
+
+NO_NAMESPACE: Final = -1
 
 
 class Consistency(IntEnum):
@@ -51,12 +63,14 @@ class ResponseBudget:
 @dataclass(slots=True, eq=False)
 class Latch:
     """A claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
-    an optimistic transaction can commit without a conflict. See `latches`.
+    an optimistic transaction can commit without a conflict. See `postponed_writes`.
     """
 
     keys: set[bytes]
+    covers_slot: bool = True
+    """If False, only the writes of `keys` are held back."""
     is_released: bool = False
-    """Its owner sets this when the transaction has ended, in whatever way."""
+    """Whether its second write was proposed, or its transaction has ended otherwise."""
 
 
 @dataclass(slots=True, eq=False)
@@ -119,6 +133,8 @@ class Request:
     """The approximate bytes of memory that the request occupies. They count against `limits.in_flight_bytes_max`."""
     reply_cost_bytes: int = 0
     """The most bytes that the reply to this write can have; 0 for a read."""
+    written_namespace: int = NO_NAMESPACE
+    """The leader sets it when it queues a write."""
     retry_until_ns: int = 0
     """Until this time the node keeps looking for the shard's leader and retries the request by itself. Afterwards the
     caller gets the error.
@@ -141,6 +157,13 @@ class Request:
     def returns_values(self) -> bool:
         """Returns whether the result of this submitted write may be large, because it holds stored values."""
         return self.reply_cost_bytes > LOCK_VALUE_BYTES_MAX
+
+
+def written_namespace(operation: Operation) -> int:
+    """Returns the namespace in which a client's write changes keys, or `NO_NAMESPACE` for any other operation."""
+    if isinstance(operation, (KeyOperation, PutMany, OptimisticCommit, Transaction, DeleteMany)):
+        return operation.namespace
+    return NO_NAMESPACE
 
 
 AGE_UNKNOWN_MS = 0xFFFF_FFFF

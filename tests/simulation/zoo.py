@@ -107,6 +107,7 @@ from raftcache.shard.replica import writes as node_writes
 from raftcache.shard.replica.in_flight_limit import InFlightLimit
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import SplitGate
@@ -1311,6 +1312,15 @@ def retry_takes_unlogged_response(patch: Patches) -> None:
 @_bug("the commands of a client that has gone are sent after an outage", "a retry storm's late writes", "tests")
 def commands_outlive_their_client(patch: Patches) -> None:
     patch.set(ClientState, "has_given_up", lambda self: False)
+
+
+@_bug("an ordered write passes one that waits for a latch", "the order of a pipeline", "tests")
+def ordered_write_passes_latched(patch: Patches) -> None:
+    def is_latched(self: PostponedWrites, write: Request) -> bool:
+        self._ordered.clear()
+        return original(self, write)
+
+    original = patch.set(PostponedWrites, "_is_latched", is_latched)
 
 
 @_bug("a commit does not check that its collections are the versions that it has read", "a lost update", "hash")

@@ -5,7 +5,7 @@ or does I/O.
 - `bookkeeping`: the records in which other components note things about a replica.
 - `writes`: batches writes into log entries, and replies when they are applied.
 - `write_gates`: the reasons for which a leader holds writes back before they enter the log.
-- `latches`: the gate that holds back writes to a slot while an optimistic transaction commits.
+- `postponed_writes`: the writes that wait for a latch or for their namespace's turn, while others pass them.
 - `batch_results`: matches the results of a log entry to its requests.
 - `reads`: linearizable reads by read index, and stale reads.
 - `in_flight_limit`: how many entries or read-index rounds may be in flight.

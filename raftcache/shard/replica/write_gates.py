@@ -9,10 +9,9 @@ longer in force, so the usual case, an empty list, costs one test. The gates are
     `EvictionGate`    only evictions pass while eviction has fallen behind
     `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
     `PaceGate`        writes wait while they outrun a snapshot or a backup on a disk with little room
-    `Latches`         writes to a slot wait while an optimistic transaction commits there (`latches`)
 
 The gate of the client cache is a `KeyGate`. It is asked last, and takes single writes out of the queue, so that the
-writes of other keys pass them.
+writes of other keys pass them. So does `PostponedWrites`, which is asked first.
 
 Rules for a `WriteGate`:
 - a gate only delays. It refuses nothing, and a write that waits too long fails at its deadline;

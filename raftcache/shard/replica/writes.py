@@ -4,7 +4,7 @@
 
 Rules of this file:
 - no timer holds a batch back. While the limit of entries in flight is reached, the queue fills the next one;
-- whatever else keeps a write out of the log for a while is a gate (`write_gates`);
+- whatever else keeps a write out of the log for a while is a gate (`write_gates`), or postpones it;
 - a write gets its reply when its entry is applied, and never earlier;
 - a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
   different entry has the write certainly had no effect.
@@ -30,8 +30,8 @@ from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.replica.batch_results import match_results
 from raftcache.shard.replica.in_flight_limit import InFlightLimit
-from raftcache.shard.replica.latches import Latches
 from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
@@ -65,11 +65,7 @@ NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 
 
 class PendingWrites:
-    """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied.
-
-    A *gate* is a condition that holds queued writes back. The *key gate* sets a write aside until clients have dropped
-    their copies of its keys. A *latch* holds back other writes to a slot while an optimistic transaction commits.
-    """
+    """The writes that wait at one replica: queued for the next log entry, or proposed and not yet applied."""
 
     def __init__(
         self,
@@ -95,7 +91,7 @@ class PendingWrites:
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
-        self._latches = Latches()
+        self._postponed = PostponedWrites(env.timers)
         self._clock_gate = ClockGate(raft, shard_clock)
         self._eviction_gate = EvictionGate()
         self._gates: list[WriteGate] = [self._clock_gate]
@@ -114,7 +110,7 @@ class PendingWrites:
 
     def __len__(self) -> int:
         """Returns the number of writes that are queued or proposed."""
-        return len(self._queue) + sum(map(len, self._proposed.values()))
+        return len(self._queue) + len(self._postponed.writes) + sum(map(len, self._proposed.values()))
 
     # --- Gates --------------------------------------------------------------------------------------------------------
 
@@ -135,6 +131,9 @@ class PendingWrites:
 
     def resume(self, writes: list[Request]) -> None:
         """Requeues `writes`, which were set aside. They go ahead of the ordinary writes, which arrived later."""
+        writes = writes + self._postponed.take_all()
+        if not writes:
+            return
         urgent = [write for write in writes if self._is_urgent(write)]
         while self._queue and self._is_urgent(self._queue[0]):
             urgent.append(self._queue.popleft())
@@ -147,7 +146,8 @@ class PendingWrites:
         return self._types_ahead_of(request) is not None
 
     def _reclaim_set_aside(self) -> None:
-        """Moves the writes that the key gate has set aside back into the queue, in the order of their arrival."""
+        """Moves the writes that are postponed or set aside back into the queue, in the order of their arrival."""
+        self.resume([])
         if self._key_gate is not None and self._key_gate.has_waiting():
             unproposed = {*self._queue, *self._key_gate.take_all()}
             self._queue = deque([each for each in self._pending.at_replica(self._raft.id) if each in unproposed])
@@ -155,6 +155,7 @@ class PendingWrites:
     def on_role_change(self) -> None:
         """Reinstalls the `ClockGate`, so that after the next election writes wait until the shard time is set."""
         self.add_gate(self._clock_gate)
+        self._postponed.forget_proposals()
 
     @property
     def evictions_only(self) -> bool:
@@ -174,7 +175,8 @@ class PendingWrites:
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write. The commands of a split go first, then evictions, then writes that may overtake a latch."""
+        """Queues a write. The commands of a split go first, and then evictions."""
+        self._postponed.on_queued(request)
         ahead = self._types_ahead_of(request)
         if ahead is None:
             self._queue.append(request)
@@ -186,11 +188,7 @@ class PendingWrites:
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
-        if type(operation) is Evict:
-            return (SplitOperation,)
-        if self._latches.by_slot and self._latches.may_overtake(request):
-            return (SplitOperation, Evict)
-        return None
+        return (SplitOperation,) if type(operation) is Evict else None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
         """Queues `request` behind the `urgent` operations at the front of the queue, and ahead of all other writes."""
@@ -202,7 +200,7 @@ class PendingWrites:
     @property
     def has_queued(self) -> bool:
         """Whether any writes wait to be proposed."""
-        return bool(self._queue)
+        return bool(self._queue or self._postponed.writes)
 
     def can_propose(self) -> bool:
         """Returns whether the first queued write passes the gates, and the limit on entries in flight allows one more."""
@@ -215,6 +213,10 @@ class PendingWrites:
         return len(self._proposed) < limit or sum(term == raft.term for _, term in self._proposed) < limit
 
     def _has_next(self) -> bool:
+        if self._postponed.is_due():
+            self.resume([])
+        while self._queue and self._postponed.maybe_add(self._queue[0]):
+            self._queue.popleft()
         return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
@@ -275,9 +277,7 @@ class PendingWrites:
             request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
-            if request.latch is not None:
-                self._latches.on_proposed(request.slot, request.latch)
-                self.add_gate(self._latches)
+            self._postponed.on_proposed(request)
             if type(operation) is OpenSession:
                 opened += 1
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
@@ -320,6 +320,7 @@ class PendingWrites:
         """Puts requests that were not appended to the log back at the front of the queue, in order."""
         for request in batch:
             request.started = False
+        self.resume([])
         self._queue.extendleft(reversed(batch))
 
     # --- From the log to the replies ----------------------------------------------------------------------------------
@@ -415,6 +416,7 @@ class PendingWrites:
 
     def drop_replied(self) -> None:
         """Forgets the queued writes, and the proposals of older terms, that nobody waits for."""
+        self.resume([])
         self._queue = deque([request for request in self._queue if not request.replied])
         for position, batch in list(self._proposed.items()):
             if position[1] != self._raft.term and all(request.replied for request in batch):

@@ -90,7 +90,9 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     servers.nodes.run()
     servers.nodes.lose_answers = lambda call: False
     server = servers.by_node[next(each for each in servers.nodes if not each.leads())]
-    close = CloseSession(server.dispatcher._write_queues[SHARD, "small"].session.id, Requester(REDIS_SERVER))
+    close = CloseSession(
+        server.dispatcher._write_queues[SHARD, "small", "redis-0", 0].session.id, Requester(REDIS_SERVER)
+    )
     deadline_ns = server.env.gateway.clock.monotonic_ns() + 10**9
     server.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
@@ -145,7 +147,7 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
     node = servers.nodes.lead()
     wire, executor = servers.connect(node), servers.by_node[node]._executor
     wire.send("MGET {t}0 {t}1")
-    while not (executor._due and executor._due[0].view):
+    while not any(batch.view for batch in executor._due):
         assert node.scheduler.step()
     paused = executor._due.pop()
     assert 1 == len(paused.unfinished[0].replies)

@@ -40,7 +40,13 @@ from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
-from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, Sender, SenderContext, SlotRequest
+from raftcache.gateway.redis.dispatch.slot_request import (
+    GatewaySession,
+    Sender,
+    SenderContext,
+    SlotRequest,
+    WriteQueueKey,
+)
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
 from raftcache.gateway.redis.execution.executor import CallExecutor
@@ -65,6 +71,8 @@ REVIEW_NS: Final[int] = 500 * NS_PER_MS
 """How often the requests that wait for a leader or a sequence number are looked at, to end those that are overdue."""
 EXTENSIONS_MAX: Final = 3
 """How often a call gets back the time that it has spent at a leader which was then lost."""
+QUEUES_MAX: Final = 16_384
+"""The most write queues, of about 1 KiB each. Beyond that, the oldest takes no further writes."""
 RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
@@ -89,7 +97,7 @@ class Dispatcher(SenderContext):
         self._backing_off: dict[ShardId, list[SlotRequest]] = {}
         """The requests that wait for their next attempt, by shard."""
         self._retry_all_ns = self._review_queues_ns = 0
-        self._write_queues: dict[tuple[ShardId, str], WriteQueue] = {}
+        self._write_queues: dict[WriteQueueKey, WriteQueue] = {}
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
@@ -192,6 +200,9 @@ class Dispatcher(SenderContext):
         key = slot_request.write_queue_key()
         queue = self._write_queues.get(key)
         if queue is None:
+            if len(self._write_queues) >= QUEUES_MAX:
+                # Writes in flight keep their session, and the shard closes it when it needs the room.
+                del self._write_queues[next(iter(self._write_queues))]
             queue = self._write_queues[key] = WriteQueue(slot_request.shard, self._gateway.limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
@@ -209,7 +220,6 @@ class Dispatcher(SenderContext):
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
         """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
-        bytes_max = self._gateway.limits.value_bytes_max
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
             if slot_request.is_withdrawn():
@@ -222,10 +232,10 @@ class Dispatcher(SenderContext):
                 self._send_group(group)
                 group = None
                 self._send_attempt(slot_request, slot_request.sender)
-            elif group is None or not group.maybe_add(slot_request, put, bytes_max):
+            elif group is None or not group.maybe_add(slot_request, put):
                 self._send_group(group)
                 group = GroupedPuts()
-                group.maybe_add(slot_request, put, bytes_max)
+                group.maybe_add(slot_request, put)
         self._send_group(group)
 
     def _send_group(self, group: GroupedPuts | None) -> None:

@@ -32,6 +32,7 @@ from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.shard.replica.postponed_writes import SHARE_BYTES
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -151,10 +152,10 @@ class GroupedPuts(_PutManySender):
         self.requests: list[SlotRequest] = []
         self._size = 0
 
-    def maybe_add(self, request: SlotRequest, put: Put, bytes_max: int) -> bool:
+    def maybe_add(self, request: SlotRequest, put: Put) -> bool:
         """Adds `request` with its `put` if it fits the group, and returns whether it did. The first always fits."""
         if self.requests and (
-            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > bytes_max
+            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > SHARE_BYTES
         ):
             return False
         if not self._maybe_append(put):

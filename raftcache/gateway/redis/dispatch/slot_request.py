@@ -25,6 +25,9 @@ from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 MERGED_MAX: Final = 1024
 """The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
 
+WriteQueueKey = tuple[ShardId, str, str, int]
+"""The shard, the kind of write, the name of the namespace, and the user."""
+
 
 class GatewaySession:
     """The Redis server's side of a session with one shard."""
@@ -171,11 +174,10 @@ class SlotRequest:
         self.command_bytes = self.command_bytes or commands_memory(self.commands)
         return self.command_bytes
 
-    def write_queue_key(self) -> tuple[ShardId, str]:
-        """Returns the shard and the name of the `WriteQueue` of a routed write."""
-        if not self.small_reply:
-            return self.shard, "large"
-        return self.shard, "bulk" if self.is_bulk else "small"
+    def write_queue_key(self) -> WriteQueueKey:
+        """Identifies the `WriteQueue` of a routed write."""
+        kind = "large" if not self.small_reply else "bulk" if self.is_bulk else "small"
+        return self.shard, kind, self.client.namespace, self.client.access.permissions.user_id
 
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""

@@ -1,8 +1,8 @@
 """The queues in which writes wait for a sequence number of a session.
 
-All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later
-write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has three
-write queues, each with its own session:
+A session refuses writes that are too far ahead of its oldest unacknowledged one, or while it keeps
+`limits.session_reply_bytes_max` of replies. So that nobody waits for the slow writes of another, each user has queues of
+its own for each database and shard. There are three, each with its own session:
 
 - `small` is for writes whose replies are always small, such as SET and INCR. Its session never fills.
 - `bulk` is for such writes in deep pipelines, which take most of a session's sequence numbers.
@@ -26,6 +26,8 @@ IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 """A queue stops sending writes while it has this many bytes in flight, enough for several full log entries. Further
 writes wait in the queue, where they can still be refused without having taken effect.
 """
+LARGE_IN_FLIGHT_MAX: Final = 512
+"""The most writes without a `small_reply` in flight. Each may be an RPC, and two nodes allow 1,024 between them."""
 
 
 class WriteQueue:
@@ -57,6 +59,7 @@ class WriteQueue:
             or (unacknowledged and unacknowledged + self.waiting[0].sender.sequence_count() > limits.session_window)
             or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+            or (unacknowledged >= LARGE_IN_FLIGHT_MAX and not self.waiting[0].small_reply)
         ):
             return None
         request = self.waiting.popleft()

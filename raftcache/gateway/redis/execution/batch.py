@@ -57,9 +57,11 @@ class CallBatch:
         self.shard = first.shard
         self.slot = first.slot
         self.namespace = first.namespace
+        self.group = f"{first.namespace} {first.user}"
+        """The batches of different groups take turns."""
         self.holds_slot = holds_slot
-        """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call
-        until its first conflict.
+        """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call,
+        unless conflicts have sent it to the slot's queue.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""

@@ -7,8 +7,9 @@
 Rules of this file:
 - A slot has one running batch at a time in each namespace. The calls that arrive meanwhile are the next batch, which
   runs while that one commits, but reads none of its keys. Safety rests on the commit alone.
-- A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict it joins the
-  slot's queue, so that it ends although others keep changing its keys.
+- A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict a read
+  latches only its keys, and the calls that need them wait. If that does not help, it joins the slot's queue.
+- Users and namespaces take turns at the time of the event loop.
 - In a *conflict*, another write changes a key that the batch has read. The batch then takes a `Latch`, which delays
   such writes while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
@@ -47,6 +48,7 @@ from raftcache.errors import (
     Unavailable,
     WrongShard,
 )
+from raftcache.fair_queue import FairQueue
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -110,7 +112,8 @@ class CallExecutor:
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
         self._stamped: dict[tuple[int, int], RunningCall] = {}
         """The calls in progress that may write, by session and sequence number."""
-        self._due: list[CallBatch] = []
+        self._latched_reads: list[CallBatch] = []
+        self._due: FairQueue[CallBatch] = FairQueue()
         self._requests: list[Request] = []
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
@@ -171,15 +174,13 @@ class CallExecutor:
 
     def turn(self) -> None:
         """Advances the batches that are due, for as long as this event-loop iteration has time."""
-        due, self._due = self._due, []
         self._turn_bytes = 0
         self._budget.restart()
-        for position, batch in enumerate(due):
+        for position in range(len(self._due)):
             if position and self._is_turn_over():
-                self._due = due[position:] + self._due
                 self._schedule()
                 break
-            self._advance(batch)
+            self._advance(self._due.pop())
 
     def submit(self) -> None:
         """Submits the batches' new commits and reads as one list, so that they share log entries and read rounds."""
@@ -200,7 +201,7 @@ class CallExecutor:
 
     def _make_due(self, batch: CallBatch) -> None:
         """Queues a batch for its next step, and asks the event loop to run the executor."""
-        self._due.append(batch)
+        self._due.add(batch, batch.group)
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
@@ -252,6 +253,9 @@ class CallExecutor:
                 self._end(batch)
                 return
             batch.take_calls()
+            if self._latched_reads and batch.holds_slot:
+                place = batch.slot, batch.namespace
+                batch.earlier += [each for each in self._latched_reads if (each.slot, each.namespace) == place]
         if view is None and batch.unfinished[0].call.stamp is None and not batch.is_fresh:
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
@@ -490,12 +494,18 @@ class CallExecutor:
         if not self._prepare_rerun(batch):
             return
         if not batch.holds_slot:
-            self._enqueue(batch.unfinished.popleft())
-            return
+            if batch.latch is not None or batch.unfinished[0].call.stamp is not None:
+                self._end(batch)
+                self._enqueue(batch.unfinished.popleft())
+                return
+            batch.busy_keys, batch.read_index = keys, None
+            self._latched_reads.append(batch)
         batch.conflicts += 1
         if batch.conflicts == CONFLICTS_MAX:
             raise Contended("other clients keep changing the keys that the command reads")
-        batch.latch = Latch(keys)
+        if batch.latch is not None:
+            batch.latch.is_released = True
+        batch.latch = Latch(keys, batch.holds_slot)
         self._request(batch, batch.empty_commit([]))
 
     def _succeed(self, batch: CallBatch) -> None:
@@ -541,10 +551,16 @@ class CallExecutor:
             batch.latch.is_released = True
         if batch.commit_id:
             self._set_commit_id(batch, b"")
+        batch.has_ended = True
+        if not batch.holds_slot:
+            if batch.latch is not None:
+                self._latched_reads.remove(batch)
+            for run in batch.held:
+                self._enqueue(run)
+            return
         batches = self._batches_of_slot(batch)
         batches.remove(batch)
         batch.queue.extendleft(reversed(batch.held))
-        batch.has_ended = True
         self._maybe_start_batch(batches, batch.queue)
-        if batch.holds_slot and not batches:
+        if not batches:
             del self._batches[batch.shard, batch.slot, batch.namespace]

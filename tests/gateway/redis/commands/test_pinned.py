@@ -110,7 +110,7 @@ def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, wri
     leader.crash()
     assert [b"OK"] * written + ["OOM"] * (20 - written) == [reply.split()[0] for reply in wire.replies(20)]
     assert (b"later", written) == (wire.call("GET 0"), wire.call("DBSIZE"))
-    session = wire.connection.client.slot_queues._dispatcher._write_queues[SHARD, "small"].session
+    session = wire.connection.client.slot_queues._dispatcher._write_queues[SHARD, "small", "redis-0", 0].session
     assert (session.next_sequence, 0) == (session.first_unacked, session.in_flight_bytes)
 
 

@@ -1,0 +1,152 @@
+"""The slow or large commands of one database delay no other, and a long read delays only the writes of its keys."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.shard.replica.postponed_writes import SHARE_BYTES
+from raftcache.shard.request import CallbackSink, Latch, Request
+from raftcache.statemachine.model.slots import pinned_slot
+from raftcache.statemachine.operations import Operation, OptimisticCommit, Put
+from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, Wire, script
+from tests.gateway.redis.dispatch.test_waiting import SlowScripts
+from tests.simulation.zoo import broken
+
+PAUSING = replace(LONG_DEADLINE, turn_us=0)
+
+
+def client_of(servers: RedisServers, database: int) -> Wire:
+    """Returns a client whose sessions are open, at a follower if there is one."""
+    wire = servers.connect(next((node for node in servers.nodes if not node.leads()), servers.nodes[1]))
+    wire.pipeline(f"SELECT {database}", "SET n 0")
+    wire.call("HSET h f 0")
+    return wire
+
+
+def submit(servers: RedisServers, operation: Operation, **options: object) -> Request:
+    """Submits a write to database 0 at its leader."""
+    leader = servers.nodes.lead()
+    operation.namespace = servers.by_node[leader].env.gateway.routes.namespace("redis-0")
+    request = Request(None, operation, pinned_slot(operation.namespace), 1 << 62, local_only=True, **options)
+    leader.server.submit([request], CallbackSink(lambda _: None))
+    servers.nodes.run()
+    return request
+
+
+def acquire(servers: RedisServers, latch: Latch) -> None:
+    namespace = servers.by_node[servers.nodes.lead()].env.gateway.routes.namespace("redis-0")
+    assert submit(servers, OptimisticCommit(pinned_slot(namespace), [], [], []), latch=latch).replied
+
+
+def replies_at_once(wire: Wire, command: str) -> list[object]:
+    """Returns the replies that come before any time passes."""
+    wire.send(command)
+    wire.servers.nodes.run()
+    replies, wire._replies = wire._replies, []
+    return replies
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_waiting_scripts_hold_up_no_write_of_another_database() -> None:
+    """Their arguments fill the window of their own queue."""
+    servers = RedisServers(kind="pinned")
+    quiet, heavy = client_of(servers, 1), [client_of(servers, 0) for _ in range(6)]
+    SlowScripts(servers)
+    for wire in heavy:
+        wire.send([*script(COUNT, "n"), bytes(1 << 20)])
+    servers.nodes.run()
+    assert [1] == replies_at_once(quiet, "HINCRBY h f 1")
+
+
+def test_a_latched_write_holds_up_no_other_database() -> None:
+    """Both writes leave their node in the same turn, and the latched one first."""
+    servers, latch = RedisServers(kind="pinned"), Latch({b"n"})
+    latched, quiet = client_of(servers, 0), client_of(servers, 1)
+    acquire(servers, latch)
+    latched.send("INCR n")
+    assert ([1], []) == (replies_at_once(quiet, "INCR n"), latched._replies)
+    latch.is_released = True
+    assert [1] == latched.replies(1)
+
+
+def test_an_ordered_write_stays_behind_a_latched_one() -> None:
+    """Its own key is not latched, so a write that is not ordered passes."""
+    servers, latch = RedisServers(1, kind="pinned"), Latch({b"a"}, covers_slot=False)
+    acquire(servers, latch)
+    writes = [submit(servers, Put(key, b""), ordered=key != b"c") for key in (b"a", b"b", b"c")]
+    assert [False, False, True] == [write.replied for write in writes]
+    latch.is_released = True
+    servers.until(lambda: all(write.replied for write in writes))
+
+
+@pytest.mark.interpreted
+def test_an_ordered_write_that_passes_is_noticed() -> None:
+    """This is the canary of the test above."""
+    with broken("ordered_write_passes_latched"), pytest.raises(AssertionError):
+        test_an_ordered_write_stays_behind_a_latched_one()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [b"SET", b"RPUSH"])
+def test_a_small_write_passes_the_large_ones_of_another_database(name: bytes) -> None:
+    """Twelve are queued at the leader while its disk is busy. It is applied before most of them."""
+    servers = RedisServers(1, kind="pinned", sync_inline_below_us=-1)
+    node, heavy = servers.nodes[1], [client_of(servers, 0) for _ in range(12)]
+    quiet, node.scheduler.hold = client_of(servers, 1), True
+    for number, wire in enumerate(heavy):
+        wire.send([name, b"job%d" % number, bytes(SHARE_BYTES)])
+        servers.nodes.run()
+    quiet.send("INCR n")
+    servers.nodes.run()
+    node.scheduler.hold = False
+    while not quiet._replies:
+        assert node.scheduler.step()
+    assert sum(bool(wire._replies) for wire in heavy) <= 2
+    assert {b"OK" if name == b"SET" else 1} == {wire.replies(1)[0] for wire in heavy}
+
+
+@pytest.mark.slow
+def test_databases_take_turns_at_the_executor() -> None:
+    """A transaction of five commands takes as many steps as twenty long reads of another database take together."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING)
+    node, quiet, heavy = servers.nodes[1], client_of(servers, 1), [client_of(servers, 0) for _ in range(20)]
+    executor, advanced = servers.by_node[node]._executor, []
+    for wire in heavy:
+        wire.send("MGET" + " n" * 200)
+    while len(executor._due) < len(heavy):
+        assert node.scheduler.step()
+    quiet.send("MULTI", *["HINCRBY h f 1"] * 5, "EXEC")
+    while len(quiet._replies) < 7:
+        advanced.append(len(executor._due.groups))
+        assert node.scheduler.step()
+    assert 0 < advanced.count(2) < 2 * len(heavy)
+
+
+@pytest.mark.slow
+def test_a_long_read_holds_up_only_the_writes_of_its_keys() -> None:
+    """A write has made it begin again. The next ones of its key wait for it, so that it ends."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING)
+    node = servers.nodes[1]
+    reader, same, plain, other = (client_of(servers, 0) for _ in range(4))
+    executor = servers.by_node[node]._executor
+
+    def step_until(wire: Wire) -> None:
+        while not wire._replies:
+            assert node.scheduler.step()
+        wire._replies.clear()
+
+    reader.send("MULTI", "GET n", "HGET h f", *[f"GET none{number}" for number in range(199)], "EXEC")
+    while not any(batch.view and batch.unfinished[0].replies for batch in executor._due):
+        assert node.scheduler.step()
+    plain.send("INCR n")
+    step_until(plain)
+    while not any(batch.latch and batch.view for batch in executor._due):
+        assert node.scheduler.step()
+    same.send("HINCRBY h f 1")
+    plain.send("INCR n")
+    for command in ("HSET another f 1", "SET k 1"):
+        other.send(command)
+        step_until(other)
+    assert ([], [], 202) == (same._replies, plain._replies, len(reader._replies))
+    assert ([b"1", b"0"], [1], [2]) == (reader.replies(203)[-1][:2], same.replies(1), plain.replies(1))
