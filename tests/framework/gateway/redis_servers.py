@@ -280,6 +280,32 @@ class SecuredServers(RedisServers):
         return [(line["user"], line["action"], line["result"]) for line in lines if line["event"] == event]
 
 
+class SlowScripts:
+    """Keeps the leader's ordinary runs of scripts from starting until `finish`, and counts them."""
+
+    def __init__(self, servers: RedisServers) -> None:
+        self.runs: list[object] = []
+        self._server = servers.by_node[servers.nodes.lead()]
+        self._server._speculator.accepts = lambda user, code: False
+        self._server._interpreter.run = self.runs.append
+
+    def finish(self) -> None:
+        interpreter = self._server._interpreter
+        del interpreter.run
+        for run in self.runs:
+            run.deadline_ns = 1 << 62
+            interpreter.run(run)
+
+
+def assert_nothing_is_held(servers: RedisServers) -> None:
+    for server in servers.by_node.values():
+        assert (0, 0, 0) == (
+            server.env.limiter.in_flight,
+            server.env.limiter.held_bytes,
+            server.env.gateway.in_flight.bytes,
+        )
+
+
 def opened(servers: RedisServers, *nodes: InProcessNode) -> list[Wire]:
     """Opens the cluster port of each node, and returns a connection to each."""
     chosen = [servers.by_node[node] for node in nodes]

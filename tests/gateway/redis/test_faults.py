@@ -12,7 +12,14 @@ from raftcache.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseSession, Put, Requester
-from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words, packed
+from tests.framework.gateway.redis_servers import (
+    LONG_DEADLINE,
+    RedisServers,
+    Wire,
+    Words,
+    assert_nothing_is_held,
+    packed,
+)
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
 
@@ -27,15 +34,6 @@ def send_held(wire: Wire, *commands: Words) -> None:
     nodes.run()
     nodes.hold_calls = lambda call: False
     assert nodes.held
-
-
-def assert_nothing_is_held(servers: RedisServers) -> None:
-    for server in servers.by_node.values():
-        assert (0, 0, 0) == (
-            server.env.limiter.in_flight,
-            server.env.limiter.held_bytes,
-            server.env.gateway.in_flight.bytes,
-        )
 
 
 # --- Order, and exactly once ------------------------------------------------------------------------------------------

@@ -4,15 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.shard.replica.postponed_writes import SHARE_BYTES
 from raftcache.shard.request import CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Operation, OptimisticCommit, Put
-from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, Wire, script
-from tests.gateway.redis.dispatch.test_waiting import SlowScripts
+from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, SlowScripts, Wire, script
 from tests.simulation.zoo import broken
 
 PAUSING = replace(LONG_DEADLINE, turn_us=0)
+LONG_READ = ["MULTI", "GET n", "HGET h f", *[f"GET none{number}" for number in range(100)], "EXEC"]
 
 
 def client_of(servers: RedisServers, database: int) -> Wire:
@@ -107,46 +108,43 @@ def test_a_small_write_passes_the_large_ones_of_another_database(name: bytes) ->
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_databases_take_turns_at_the_executor() -> None:
-    """A transaction of five commands takes as many steps as twenty long reads of another database take together."""
+    """A write that is due behind ten long reads of another database waits for one step of them."""
     servers = RedisServers(1, kind="pinned", settings=PAUSING)
-    node, quiet, heavy = servers.nodes[1], client_of(servers, 1), [client_of(servers, 0) for _ in range(20)]
-    executor, advanced = servers.by_node[node]._executor, []
+    quiet, heavy = client_of(servers, 1), [client_of(servers, 0) for _ in range(10)]
+    executor = servers.by_node[servers.nodes[1]]._executor
+    executor.turn = lambda: None
     for wire in heavy:
-        wire.send("MGET" + " n" * 200)
-    while len(executor._due) < len(heavy):
-        assert node.scheduler.step()
-    quiet.send("MULTI", *["HINCRBY h f 1"] * 5, "EXEC")
-    while len(quiet._replies) < 7:
-        advanced.append(len(executor._due.groups))
-        assert node.scheduler.step()
-    assert 0 < advanced.count(2) < 2 * len(heavy)
+        wire.send(*LONG_READ)
+    servers.nodes.run()
+    assert ([], 11) == (replies_at_once(quiet, "HINCRBY h f 1"), len(executor._due))
+    (write,) = [batch for batch in executor._due if batch.holds_slot]
+    del executor.turn
+    executor.turn()
+    executor.turn()
+    assert write.view is not None
 
 
 @pytest.mark.slow
 def test_a_long_read_holds_up_only_the_writes_of_its_keys() -> None:
-    """A write has made it begin again. The next ones of its key wait for it, so that it ends."""
+    """A write has made it begin again. The next ones of its keys wait for it, so that it ends."""
     servers = RedisServers(1, kind="pinned", settings=PAUSING)
     node = servers.nodes[1]
     reader, same, plain, other = (client_of(servers, 0) for _ in range(4))
     executor = servers.by_node[node]._executor
 
-    def step_until(wire: Wire) -> None:
-        while not wire._replies:
+    def pause_read(*, is_latched: bool) -> CallBatch:
+        while not any(batch.view and is_latched == bool(batch.latch) for batch in executor._due):
             assert node.scheduler.step()
-        wire._replies.clear()
+        return executor._due.pop()
 
-    reader.send("MULTI", "GET n", "HGET h f", *[f"GET none{number}" for number in range(199)], "EXEC")
-    while not any(batch.view and batch.unfinished[0].replies for batch in executor._due):
-        assert node.scheduler.step()
-    plain.send("INCR n")
-    step_until(plain)
-    while not any(batch.latch and batch.view for batch in executor._due):
-        assert node.scheduler.step()
-    same.send("HINCRBY h f 1")
-    plain.send("INCR n")
-    for command in ("HSET another f 1", "SET k 1"):
-        other.send(command)
-        step_until(other)
-    assert ([], [], 202) == (same._replies, plain._replies, len(reader._replies))
-    assert ([b"1", b"0"], [1], [2]) == (reader.replies(203)[-1][:2], same.replies(1), plain.replies(1))
+    reader.send(*LONG_READ)
+    paused = pause_read(is_latched=False)
+    assert [1] == replies_at_once(plain, "INCR n")
+    executor._make_due(paused)
+    paused = pause_read(is_latched=True)
+    assert [] == replies_at_once(same, "HINCRBY h f 1") + replies_at_once(plain, "INCR n")
+    assert [1, b"OK"] == replies_at_once(other, "HSET another f 1") + replies_at_once(other, "SET k 1")
+    executor._make_due(paused)
+    assert ([b"1", b"0"], [1], [2]) == (reader.replies(len(LONG_READ))[-1][:2], same.replies(1), plain.replies(1))

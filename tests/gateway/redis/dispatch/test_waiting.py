@@ -5,9 +5,8 @@ import pytest
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, script
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, SlowScripts, Wire, assert_nothing_is_held, script
 from tests.framework.nodes.cluster import RecordedRpc
-from tests.gateway.redis.test_faults import assert_nothing_is_held
 from tests.simulation.zoo import broken
 
 SHORT = RedisSection(deadline_ms=500)
@@ -28,23 +27,6 @@ def leader_calls(servers: RedisServers) -> list[RecordedRpc]:
     calls: list[RecordedRpc] = []
     servers.nodes.hold_calls = lambda call: bool(call.kind == LEADER_CALL.number and calls.append(call))
     return calls
-
-
-class SlowScripts:
-    """Keeps the leader's ordinary runs of scripts from starting until `finish`, and counts them."""
-
-    def __init__(self, servers: RedisServers) -> None:
-        self.runs: list[object] = []
-        self._server = servers.by_node[servers.nodes.lead()]
-        self._server._speculator.accepts = lambda user, code: False
-        self._server._interpreter.run = self.runs.append
-
-    def finish(self) -> None:
-        interpreter = self._server._interpreter
-        del interpreter.run
-        for run in self.runs:
-            run.deadline_ns = 1 << 62
-            interpreter.run(run)
 
 
 @pytest.mark.slow
