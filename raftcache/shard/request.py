@@ -17,9 +17,21 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.shares import Share
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
-from raftcache.statemachine.operations import GetResult, Operation, Result, SessionStamp
+from raftcache.statemachine.operations import (
+    DeleteMany,
+    GetResult,
+    KeyOperation,
+    Operation,
+    OptimisticCommit,
+    PutMany,
+    Result,
+    SessionStamp,
+    Transaction,
+)
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
+
+NO_NAMESPACE: Final = -1
 
 
 class Consistency(IntEnum):
@@ -51,13 +63,15 @@ class ResponseBudget:
 
 @dataclass(slots=True, eq=False)
 class Latch:
-    """A short-lived claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
-    an optimistic transaction can commit without a conflict. See `latches`.
+    """A claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
+    an optimistic transaction can commit without a conflict. See `postponed_writes`.
     """
 
     keys: set[bytes]
-    deadline_ns: int
-    """When the latch lapses if its transaction has not released it, on the monotonic clock."""
+    covers_slot: bool = True
+    """If False, only the writes of `keys` are held back."""
+    is_released: bool = False
+    """Whether its second write was proposed, or its transaction has ended otherwise."""
 
 
 @dataclass(slots=True, eq=False)
@@ -102,6 +116,10 @@ class Request:
     """
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
+    stall_timeout_ns: int = 0
+    """If not 0, a proposed write's deadline stays this far ahead while its replica keeps applying entries, and the write
+    fails as soon as that replica stops leading.
+    """
     namespaces_epoch: int = ANY_EPOCH
     """The epoch of the namespace list in which the operation's namespace was looked up. It defaults to the node's epoch
     at submission. A write that waits between lookup and submission must set it, because the list may change meanwhile.
@@ -118,6 +136,8 @@ class Request:
     """The shares of the request's namespace in which it counts while it waits: of requests, and of bytes."""
     reply_cost_bytes: int = 0
     """The most bytes that the reply to this write can have; 0 for a read."""
+    written_namespace: int = NO_NAMESPACE
+    """The leader sets it when it queues a write."""
     retry_until_ns: int = 0
     """Until this time the node keeps looking for the shard's leader and retries the request by itself. Afterwards the
     caller gets the error.
@@ -140,6 +160,13 @@ class Request:
     def returns_values(self) -> bool:
         """Returns whether the result of this submitted write may be large, because it holds stored values."""
         return self.reply_cost_bytes > LOCK_VALUE_BYTES_MAX
+
+
+def written_namespace(operation: Operation) -> int:
+    """Returns the namespace in which a client's write changes keys, or `NO_NAMESPACE` for any other operation."""
+    if isinstance(operation, (KeyOperation, PutMany, OptimisticCommit, Transaction, DeleteMany)):
+        return operation.namespace
+    return NO_NAMESPACE
 
 
 AGE_UNKNOWN_MS = 0xFFFF_FFFF

@@ -4,15 +4,24 @@ import random
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from raftcache.config.settings import RedisSection
+from raftcache.errors import Overloaded
 from raftcache.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseSession, Put, Requester
-from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words, packed
+from tests.framework.gateway.redis_servers import (
+    LONG_DEADLINE,
+    RedisServers,
+    Wire,
+    Words,
+    assert_nothing_is_held,
+    packed,
+)
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
 
@@ -27,15 +36,6 @@ def send_held(wire: Wire, *commands: Words) -> None:
     nodes.run()
     nodes.hold_calls = lambda call: False
     assert nodes.held
-
-
-def assert_nothing_is_held(servers: RedisServers) -> None:
-    for server in servers.by_node.values():
-        assert (0, 0, 0) == (
-            server.env.limiter.calls.total,
-            server.env.limiter.buffers.total,
-            server.env.gateway.in_flight.total,
-        )
 
 
 # --- Order, and exactly once ------------------------------------------------------------------------------------------
@@ -90,7 +90,9 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     servers.nodes.run()
     servers.nodes.lose_answers = lambda call: False
     server = servers.by_node[next(each for each in servers.nodes if not each.leads())]
-    close = CloseSession(server.dispatcher._write_queues[SHARD, "small"].session.id, Requester(REDIS_SERVER))
+    close = CloseSession(
+        server.dispatcher._write_queues[SHARD, "small", "redis-0", 0].session.id, Requester(REDIS_SERVER)
+    )
     deadline_ns = server.env.gateway.clock.monotonic_ns() + 10**9
     server.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
@@ -131,12 +133,12 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
-    """Merged writes with an unknown outcome are not retried singly, and the read among them reports that it had no effect."""
+    """Merged writes with an unknown outcome are not retried singly."""
     servers = RedisServers(settings=RedisSection(deadline_ms=300), kind="sharded")
     wire = servers.connect()
     servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
-    replies = wire.pipeline("SET n 0", "INCR n", "GET n")
-    assert ([b"OK", "UNCERTAIN", "TRYAGAIN"], b"1") == ([each.split()[0] for each in replies], wire.call("GET n"))
+    wire.times_out("SET n 0", "INCR n", "GET n")
+    assert (b"+OK\r\n", b"1") == (wire.received, servers.connect().call("GET n"))
 
 
 def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
@@ -145,7 +147,7 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
     node = servers.nodes.lead()
     wire, executor = servers.connect(node), servers.by_node[node]._executor
     wire.send("MGET {t}0 {t}1")
-    while not (executor._due and executor._due[0].view):
+    while not any(batch.view for batch in executor._due):
         assert node.scheduler.step()
     paused = executor._due.pop()
     assert 1 == len(paused.unfinished[0].replies)
@@ -158,7 +160,7 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Each APPEND replies with the true length although requests are delayed, responses lost and leaders partitioned."""
-    servers, rng = RedisServers(shards=2, settings=RedisSection()), random.Random(seed)
+    servers, rng = RedisServers(shards=2), random.Random(seed)
     nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
     nodes.hold_calls = nodes.lose_answers = lambda call: rng.random() < 0.15
@@ -197,13 +199,14 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
 
 @pytest.mark.slow
 def test_a_command_on_many_slots_has_one_deadline() -> None:
-    """A client that waits longer would time out, and send it again."""
-    servers = RedisServers(settings=RedisSection(deadline_ms=500))
+    """The slots that have not been sent yet do not wait anew."""
+    servers = RedisServers(settings=RedisSection(deadline_ms=500), kind="sharded")
     wire = servers.connect(servers.nodes[1])
     servers.nodes.isolate(servers.nodes[1])
     began_ns = servers.nodes[1].clock.monotonic_ns()
-    assert wire.call("DEL " + " ".join(map(str, range(600)))).startswith("TRYAGAIN")
-    assert servers.nodes[1].clock.monotonic_ns() - began_ns < 10**9
+    assert wire.times_out("DEL " + " ".join(map(str, range(600))))
+    servers.until(wire.connection.client.is_idle)
+    assert servers.nodes[1].clock.monotonic_ns() - began_ns < 2 * 10**9
 
 
 # --- WATCH ------------------------------------------------------------------------------------------------------------
@@ -235,12 +238,14 @@ def test_watch_goes_by_expiry_and_not_by_removal() -> None:
         assert reply == wire.pipeline("MULTI", "INCR k", "EXEC")[-1]
 
 
+@pytest.mark.interpreted
 def test_exec_aborts_after_a_watch_that_failed() -> None:
     """Some clients do not wait for the reply to WATCH."""
-    servers = RedisServers(settings=RedisSection(deadline_ms=200))
-    wire = servers.connect()
-    send_held(wire, "WATCH k")
-    assert wire.replies(1)[0].startswith("TRYAGAIN")
+    servers = RedisServers()
+    wire, executor = servers.connect(), servers.by_node[servers.nodes.lead()]._executor
+    servers.forward_all_reads()
+    with patch.object(executor, "start", lambda call, done, fetch: done(Overloaded("too much"))):
+        assert wire.call("WATCH k").startswith("TRYAGAIN")
     assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
 
 

@@ -1,8 +1,8 @@
 """The queues in which writes wait for a sequence number of a session.
 
-All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later
-write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has three
-write queues, each with its own session:
+A session refuses writes that are too far ahead of its oldest unacknowledged one, or while it keeps
+`limits.session_reply_bytes_max` of replies. So that nobody waits for the slow writes of another, each user has queues of
+its own for each database and shard. There are three, each with its own session:
 
 - `small` is for writes whose replies are always small, such as SET and INCR. Its session never fills.
 - `bulk` is for such writes in deep pipelines, which take most of a session's sequence numbers.
@@ -26,6 +26,8 @@ IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 """A queue stops sending writes while it has this many bytes in flight, enough for several full log entries. Further
 writes wait in the queue, where they can still be refused without having taken effect.
 """
+LARGE_IN_FLIGHT_MAX: Final = 512
+"""The most writes without a `small_reply` in flight. Each may be an RPC, and two nodes allow 1,024 between them."""
 
 
 class WriteQueue:
@@ -43,9 +45,9 @@ class WriteQueue:
         """The size that the next reply is expected to have: the largest recent one."""
 
     def add(self, request: SlotRequest) -> None:
-        """Queues a write in the order of start times, so that a retried write gets its old place."""
-        if self.waiting and request.begun_ns < self.waiting[-1].begun_ns:
-            insort(self.waiting, request, key=_begun_ns)
+        """Queues a write in the order of deadlines, so that a retried write gets its old place."""
+        if self.waiting and request.deadline_ns < self.waiting[-1].deadline_ns:
+            insort(self.waiting, request, key=_deadline_ns)
         else:
             self.waiting.append(request)
 
@@ -57,6 +59,7 @@ class WriteQueue:
             or (unacknowledged and unacknowledged + self.waiting[0].sender.sequence_count() > limits.session_window)
             or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+            or (unacknowledged >= LARGE_IN_FLIGHT_MAX and not self.waiting[0].small_reply)
         ):
             return None
         request = self.waiting.popleft()
@@ -68,5 +71,5 @@ class WriteQueue:
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 
-def _begun_ns(request: SlotRequest) -> int:
-    return request.begun_ns
+def _deadline_ns(request: SlotRequest) -> int:
+    return request.deadline_ns

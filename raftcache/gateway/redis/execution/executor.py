@@ -7,8 +7,9 @@
 Rules of this file:
 - A slot has one running batch at a time in each namespace. The calls that arrive meanwhile are the next batch, which
   runs while that one commits, but reads none of its keys. Safety rests on the commit alone.
-- A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict it joins the
-  slot's queue, so that it ends although others keep changing its keys.
+- A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict a read
+  latches only its keys, and the calls that need them wait. If that does not help, it joins the slot's queue.
+- Users and namespaces take turns at the time of the event loop.
 - In a *conflict*, another write changes a key that the batch has read. The batch then takes a `Latch`, which delays
   such writes while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
@@ -21,6 +22,9 @@ Rules of this file:
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
 - A call that outgrows its `Reservation` gives its memory back, and begins again when it is granted twice as much.
 - A call that waits for the disk or for memory may be overtaken (`cold_calls`). A connection has one call per slot in flight.
+- A call's deadline bounds its wait for its first run. After that it times out only if the disk or the log stands still.
+- A retry waits for the attempt that is still running, and gets its response if the log holds that. Otherwise it runs too,
+  because a third attempt may have committed.
 - A retried call gets `WrongShard` only from the log, because its sender concludes that no attempt has taken effect.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
@@ -30,7 +34,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import RedisSection
 from raftcache.errors import (
     CollectionChanged,
     Contended,
@@ -45,6 +49,7 @@ from raftcache.errors import (
     Unavailable,
     WrongShard,
 )
+from raftcache.fair_queue import FairQueue
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -52,7 +57,7 @@ from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, pause
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
-from raftcache.gateway.redis.execution.running_call import RunningCall
+from raftcache.gateway.redis.execution.running_call import Fetch, RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId
@@ -79,8 +84,6 @@ TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
-LATCH_NS: Final[int] = 1250 * NS_PER_MS
-"""The maximum duration of a latch. It covers one log entry, a full batch and the default `redis.script_cpu_ms`."""
 
 
 class CallExecutor:
@@ -93,12 +96,13 @@ class CallExecutor:
         table: CommandTable,
         schedule: Callable[[], None],
         on_bug: Callable[[Exception], None],
-        turn_ns: int,
+        settings: RedisSection,
     ) -> None:
         """The executor calls `schedule` when it has work. The owner must then call `turn`, which works for about
-        `turn_ns` at most, and afterwards `submit`.
+        `redis.turn_us` at most, and afterwards `submit`.
         """
-        self._budget = TimeBudget(gateway.clock, turn_ns)
+        self._budget = TimeBudget(gateway.clock, settings.turn_ns)
+        self._timeout_ns: int = settings.deadline_ns
         self._gateway = gateway
         self._node = node
         self._table = table
@@ -108,7 +112,10 @@ class CallExecutor:
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
-        self._due: list[CallBatch] = []
+        self._stamped: dict[tuple[int, int], RunningCall] = {}
+        """The calls in progress that may write, by session and sequence number."""
+        self._latched_reads: list[CallBatch] = []
+        self._due: FairQueue[CallBatch] = FairQueue()
         self._waiting_requests = Resource()
         """The bytes of the commands of the calls that wait for memory."""
         self._granted: list[Callable[[], None]] = []
@@ -122,29 +129,40 @@ class CallExecutor:
         call: LeaderCall,
         done: OnResponse[bytes],
         read_index: ReadIndex | None = None,
-        fetch: Callable[[Callable[[RaftCacheError | None], None]], None] | None = None,
+        fetch: Fetch | None = None,
     ) -> None:
         """Starts a call. `done` later gets the encoded `LeaderResult`, or an error. With `read_index`, a read-only call
         runs at a follower too, unless it proves to need the leader. `fetch` gets its commands once they have memory.
         """
-        run = RunningCall(self._gateway, call, done)
+        number = None if call.stamp is None else (call.stamp.session, call.stamp.sequence)
+        if number is not None and number in self._stamped:
+            self._stamped[number].join(call, done, fetch)
+            return
+        run = RunningCall(self._gateway, call, done if number is None else partial(self._respond, number, done))
+        if number is not None:
+            self._stamped[number] = run
         if fetch is not None:
-            self._wait_for_memory(run, run.request_bytes, partial(fetch, partial(self._admit, run, read_index)))
+            self._wait_for_memory(run, run.request_bytes, partial(fetch, partial(self._on_fetched, run)))
             return
         if run.meter.reservation.try_grow(run.request_bytes):
-            self._admit(run, read_index, None)
+            self._admit(run, read_index)
             return
         waiting = self._waiting_requests.share_of(call.user)
         if waiting.held and not waiting.allows(run.request_bytes, self._gateway.limits.in_flight_bytes_max):
             run.respond(MemoryShort("too many calls wait for memory at the replica"))
         else:
-            self._wait_for_memory(run, run.request_bytes, partial(self._admit, run, read_index, None))
+            self._wait_for_memory(run, run.request_bytes, partial(self._admit, run, read_index))
 
-    def _admit(self, run: RunningCall, read_index: ReadIndex | None, error: RaftCacheError | None) -> None:
-        """Lets a call run that has its commands and their memory, unless fetching them has ended with `error`."""
+    def _on_fetched(self, run: RunningCall, error: RaftCacheError | None) -> None:
         if error is not None:
             run.respond(error)
-        elif run.call.stamp is None:
+            return
+        run.call.deadline_ns = self._next_deadline_ns()  # The transfer was progress.
+        self._admit(run, None)
+
+    def _admit(self, run: RunningCall, read_index: ReadIndex | None) -> None:
+        """Lets a call run that has its commands and their memory."""
+        if run.call.stamp is None:
             batch = CallBatch(run.call, deque([run]), holds_slot=False)
             batch.read_index, batch.is_fresh = read_index, read_index is not None
             self._make_due(batch)
@@ -164,6 +182,21 @@ class CallExecutor:
         run.meter.close()
         if run.meter.reservation.grow(size, on_granted):
             on_granted()
+
+    def _respond(self, number: tuple[int, int], done: OnResponse[bytes], outcome: bytes | RaftCacheError) -> None:
+        """Passes on the outcome of a call that may write, and continues the retry that has waited for it."""
+        run = self._stamped.pop(number)
+        done(outcome)
+        if run.retry is not None:
+            retry, on_retried, fetch = run.retry
+            if run.is_logged:
+                on_retried(outcome)
+            else:
+                retry.deadline_ns = self._next_deadline_ns()
+                self.start(retry, on_retried, fetch=fetch)
+
+    def _next_deadline_ns(self) -> int:
+        return self._gateway.clock.monotonic_ns() + self._timeout_ns
 
     def _enqueue(self, run: RunningCall) -> None:
         """Adds a call to the queue of its slot."""
@@ -190,15 +223,13 @@ class CallExecutor:
         """Advances the batches that are due, for as long as this event-loop iteration has time."""
         while self._granted:
             self._granted.pop(0)()
-        due, self._due = self._due, []
         self._turn_bytes = 0
         self._budget.restart()
-        for position, batch in enumerate(due):
+        for position in range(len(self._due)):
             if position and self._is_turn_over():
-                self._due = due[position:] + self._due
                 self._schedule()
                 break
-            self._advance(batch)
+            self._advance(self._due.pop())
 
     def submit(self) -> None:
         """Submits the batches' new commits and reads as one list, so that they share log entries and read rounds."""
@@ -219,19 +250,19 @@ class CallExecutor:
 
     def _make_due(self, batch: CallBatch) -> None:
         """Queues a batch for its next step, and asks the event loop to run the executor."""
-        self._due.append(batch)
+        self._due.add(batch, batch.group)
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues the batch's commit or read, with the earliest deadline and oldest namespace epoch of its calls."""
-        request = Request(batch, operation, batch.slot, 1 << 62, batch.shard)
+        """Queues the batch's commit or read, with the oldest namespace epoch of its calls."""
+        request = Request(batch, operation, batch.slot, self._next_deadline_ns(), batch.shard)
+        request.stall_timeout_ns = self._timeout_ns
         if isinstance(operation, CommitPart):
             self._set_commit_id(batch, operation.commit_id)
         else:
             request.latch = batch.latch
         request.local_only = operation.writes() or batch.read_index is None
         for run in batch.calls():
-            request.deadline_ns = min(request.deadline_ns, run.call.deadline_ns)
             request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
         batch.is_committing = operation.writes()
         self._requests.append(request)
@@ -271,6 +302,9 @@ class CallExecutor:
                 self._end(batch)
                 return
             batch.take_calls()
+            if self._latched_reads and batch.holds_slot:
+                place = batch.slot, batch.namespace
+                batch.earlier += [each for each in self._latched_reads if (each.slot, each.namespace) == place]
         if view is None and batch.unfinished[0].call.stamp is None and not batch.is_fresh:
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
@@ -350,8 +384,9 @@ class CallExecutor:
         if run.failure is not None:
             raise run.failure
         call, now_ns = run.call, self._gateway.clock.monotonic_ns()
-        if now_ns >= call.deadline_ns:
-            raise DeadlineExpired(f"the deadline passed before the commands on slot {call.slot} had run")
+        if now_ns >= call.deadline_ns and not run.has_begun:
+            raise DeadlineExpired(f"the deadline passed behind other commands on slot {call.slot}")
+        run.has_begun, call.deadline_ns = True, now_ns + self._timeout_ns
         if run.view is None and shared.busy_keys:
             run.check_keys(self._table, shared)
             batch.check_scripts(shared, call)
@@ -421,15 +456,15 @@ class CallExecutor:
     # --- Waiting for the disk -----------------------------------------------------------------------------------------
 
     def _restart_later(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> None:
-        """Has the running call begin again when its pages are loaded. Raises: `Unavailable`."""
+        """Has the running call begin again when its pages are loaded."""
         self._request_ahead(shared, run)
         run.restarts += 1
         if batch.holds_slot:
             batch.unfinished.popleft().reset()
-            self._node.env.prefetcher.wait(partial(self._restart, run), run.call.deadline_ns)
+            self._node.env.prefetcher.wait(partial(self._restart, run), self._next_deadline_ns())
         else:
             batch.discard_run()
-            self._node.env.prefetcher.wait(partial(self._make_due, batch), run.call.deadline_ns)
+            self._node.env.prefetcher.wait(partial(self._make_due, batch), self._next_deadline_ns())
 
     def _restart(self, run: RunningCall) -> None:
         # WATCH checks absent keys only when a run begins, so no other batch may commit during that run.
@@ -439,7 +474,11 @@ class CallExecutor:
             self._enqueue(run)
 
     def _request_ahead(self, shared: BatchView, run: RunningCall) -> None:
-        """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`."""
+        """Requests the pages that the running call will need after the missing one. Raises: `Unavailable`; `DeadlineExpired`
+        if the disk hangs.
+        """
+        if self._node.env.prefetcher.pending_ns() >= self._timeout_ns:
+            raise DeadlineExpired("the disk does not respond")
         run.request_keys(self._table, shared.reader)
         if len(run.replies) + 1 < len(run.call.commands):
             engine, now_ns = self._node.require_engine(), self._gateway.clock.monotonic_ns()
@@ -450,7 +489,7 @@ class CallExecutor:
         """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
         self._request_ahead(shared, run)
         view.is_suspended = True
-        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), run.call.deadline_ns)
+        self._node.env.prefetcher.wait(partial(self._resume, batch, run, view), self._next_deadline_ns())
         if not pause():
             raise NotCached("the command needs a page that is being read from the disk")
 
@@ -512,18 +551,25 @@ class CallExecutor:
         if not self._prepare_rerun(batch):
             return
         if not batch.holds_slot:
-            self._enqueue(batch.unfinished.popleft())
-            return
+            if batch.latch is not None or batch.unfinished[0].call.stamp is not None:
+                self._end(batch)
+                self._enqueue(batch.unfinished.popleft())
+                return
+            batch.busy_keys, batch.read_index = keys, None
+            self._latched_reads.append(batch)
         batch.conflicts += 1
         if batch.conflicts == CONFLICTS_MAX:
             raise Contended("other clients keep changing the keys that the command reads")
-        batch.latch = Latch(keys, self._gateway.clock.monotonic_ns() + LATCH_NS)
+        if batch.latch is not None:
+            batch.latch.is_released = True
+        batch.latch = Latch(keys, batch.holds_slot)
         self._request(batch, batch.empty_commit([]))
 
     def _succeed(self, batch: CallBatch) -> None:
         """Sends the responses of the finished calls of `batch`, which are now valid, and ends the batch."""
         for run in batch.finished:
             self._turn_bytes += len(run.response)
+            run.is_logged = run.call.is_retry or (batch.view is not None and bool(batch.view.changed))
             run.respond(run.response)
         self._end(batch)
         if batch.view is not None and batch.view.written and self.on_written is not None:
@@ -559,13 +605,19 @@ class CallExecutor:
     def _end(self, batch: CallBatch) -> None:
         """Releases the batch's latch and the calls that it has held back, and starts the next batch of its slot."""
         if batch.latch is not None:
-            batch.latch.deadline_ns = 0
+            batch.latch.is_released = True
         if batch.commit_id:
             self._set_commit_id(batch, b"")
+        batch.has_ended = True
+        if not batch.holds_slot:
+            if batch.latch is not None:
+                self._latched_reads.remove(batch)
+            for run in batch.held:
+                self._enqueue(run)
+            return
         batches = self._batches_of_slot(batch)
         batches.remove(batch)
         batch.queue.extendleft(reversed(batch.held))
-        batch.has_ended = True
         self._maybe_start_batch(batches, batch.queue)
-        if batch.holds_slot and not batches:
+        if not batches:
             del self._batches[batch.shard, batch.slot, batch.namespace]

@@ -1,11 +1,11 @@
 """The progress of one leader call through its commands."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from random import Random
 from typing import Final
 
-from raftcache.errors import NotCached, RaftCacheError
+from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
@@ -22,6 +22,9 @@ from raftcache.time_budget import TimeBudget
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
 
+Fetch = Callable[[Callable[[RaftCacheError | None], None]], None]
+"""Gets the commands of a call from its sender, and then calls back, with an error if that has failed."""
+
 
 class RunningCall:
     """One leader call, from its arrival to `respond`. Its memory counts as in flight during that time.
@@ -35,6 +38,11 @@ class RunningCall:
         self.meter = CostMeter(gateway, call.user, self.request_bytes)
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
+        self.has_begun = False
+        self.is_logged = False
+        """Whether the call has ended, and its session holds `response`."""
+        self.retry: tuple[LeaderCall, OnResponse[bytes], Fetch | None] | None = None
+        """The latest further attempt of the call, which waits for this one."""
         self.was_held = False
         """Whether the call has had to wait for a busy key (see `batch`)."""
         self.forbids_overlap = False
@@ -60,6 +68,12 @@ class RunningCall:
         self._done = done
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""
+
+    def join(self, retry: LeaderCall, done: OnResponse[bytes], fetch: Fetch | None) -> None:
+        """Makes another attempt with the same stamp wait for this one, in place of any that waits already."""
+        replaced, self.retry = self.retry, (retry, done, fetch)
+        if replaced is not None:
+            replaced[1](OutcomeUnknown("the call has been sent again"))
 
     def begin(self, batch: BatchView) -> SlotView:
         """Starts a run of the commands on top of `batch`, and returns its view."""
