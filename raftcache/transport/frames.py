@@ -30,8 +30,7 @@ _BLANK_HEADER: Final = bytes(HEADER_BYTES)
 
 FRAME_BYTES_MAX = 128 << 20
 """The hard limit of a frame's payload, and the highest allowed value of `limits.frame_bytes_max`. A connection uses the
-configured value: by default 8 MiB, enough for a full AppendEntries of 1 MiB or a request of `limits.batch_bytes_max`, with
-headers.
+configured value, which also limits a frame that arrives in fragments.
 """
 
 HELLO_FRAME_BYTES_MAX = 4096
@@ -58,6 +57,8 @@ class FrameType(IntEnum):
     GOODBYE = 13
     DURABLE = 14
     """The payload says how much of the sender's log, and which of its votes, have been synced to its disk."""
+    FRAGMENT = 15
+    """The payload is the next part of a large frame, and one byte: that frame's type after its last part, else 0."""
 
 
 _TYPES: tuple[FrameType | None, ...] = (None, *FrameType)
@@ -109,13 +110,22 @@ def encode_frame(frame_type: FrameType, payload: bytes) -> bytearray:
 
 
 class FrameParser:
-    """Splits a byte stream into frames. Call `receive(data)`, then `next_frame()` until it returns None.
+    """Splits a byte stream into frames. Call `receive(data)`, then `next_frame()` until it `needs_data`.
 
     Invariant: once drained, it buffers less than one frame (`payload_bytes_max` plus a header) plus one chunk from the
     socket.
     """
 
-    __slots__ = ("_available", "_chunks", "_data", "_need", "_position", "payload_bytes_max")
+    __slots__ = (
+        "_available",
+        "_chunks",
+        "_data",
+        "_fragment_bytes",
+        "_fragments",
+        "_need",
+        "_position",
+        "payload_bytes_max",
+    )
 
     def __init__(self, payload_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.payload_bytes_max = payload_bytes_max
@@ -131,6 +141,8 @@ class FrameParser:
         """The number of unparsed bytes in `_data` and `_chunks` together."""
         self._need = HEADER_BYTES
         """The number of unparsed bytes that the parser needs for its next step: a header, or the whole frame."""
+        self._fragments: list[bytes] = []
+        self._fragment_bytes = 0
 
     def receive(self, data: bytes) -> None:
         """Buffers bytes from the socket, for `next_frame` to parse."""
@@ -175,7 +187,19 @@ class FrameParser:
             self._data, self._position = b"", 0
         else:
             self._position = end
-        return frame_type, payload
+        return self._add_fragment(payload) if frame_type is FrameType.FRAGMENT else (frame_type, payload)
+
+    def _add_fragment(self, payload: memoryview) -> tuple[FrameType, memoryview] | None:
+        """Keeps a part of a large frame. Returns that frame if it is now complete."""
+        self._fragment_bytes += len(payload) - 1
+        if len(payload) < 2 or payload[-1] >= FrameType.FRAGMENT or self._fragment_bytes > self.payload_bytes_max:
+            raise ProtocolError(f"a fragment is malformed, or its frame exceeds {self.payload_bytes_max} bytes")
+        self._fragments.append(bytes(payload[:-1]))
+        frame_type = _TYPES[payload[-1]]
+        if frame_type is None:
+            return None
+        whole, self._fragments, self._fragment_bytes = b"".join(self._fragments), [], 0
+        return frame_type, memoryview(whole)
 
     def _join(self) -> None:
         """Joins the unparsed bytes and `_chunks` into one buffer."""

@@ -11,12 +11,14 @@ There are three queues, each bounded:
 Rules of this file:
 - `take(n)` returns about n bytes, joined once; the rest waits until the socket is writable again. The RPC and bulk
   queues alternate, so that neither starves the other;
+- a large frame leaves in fragments. Only urgent messages pass between them;
 - at most one heartbeat per shard and receiver is queued. A newer one replaces it, because its term, commit and read
   position are at least as high;
 - bytes are counted when they are queued, so the limits hold without encoding twice.
 """
 
 from collections import deque
+from collections.abc import Iterator
 
 from raftcache.ids import ReplicaId, ShardId
 from raftcache.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
@@ -36,8 +38,10 @@ BULK_BYTES_MAX = 32 << 20
 """The limit of queued Appends for one peer: the full windows (`raft.inflight_bytes_max`, 8 MiB) of four shards that
 catch up at once.
 """
-RPC_BYTES_MAX = 32 << 20
-"""The limit of queued requests for one peer: eight times `limits.batch_bytes_max`."""
+RPC_BYTES_MAX = 64 << 20
+"""The limit of queued requests for one peer: three of the largest values, and small requests beside them."""
+WHOLE_BYTES_MAX = 2 << 20
+"""The largest frame that is not sent in fragments: 17 ms at 1 Gbit/s. A full AppendEntries of small writes fits."""
 QUANTUM_BYTES = 256 << 10
 """The bytes that the RPC queue or the bulk queue may write before the other one is served: 2 ms at 1 Gbit/s."""
 SECTION_BYTES_MAX = 96 << 10
@@ -74,6 +78,7 @@ class Outbox:
         "_control",
         "_heartbeat_replies",
         "_heartbeats",
+        "_large",
         "_rpc_bytes",
         "_rpc_bytes_max",
         "_rpc_frames",
@@ -96,6 +101,8 @@ class Outbox:
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
         """The size and the buffers of each queued AppendEntries."""
         self._bulk_bytes = 0
+        self._large: Iterator[list[bytes]] | None = None
+        """The remaining fragments of the large frame that is being sent."""
         self._bulk_bytes_max = bulk_bytes_max
         self._rpc_bytes_max = rpc_bytes_max
         self.frame_bytes_max = FRAME_BYTES_MAX
@@ -173,7 +180,7 @@ class Outbox:
         """
         self._control.clear()
         self._rpc_frames.clear()
-        self._rpc_bytes = 0
+        self._rpc_bytes, self._large = 0, None
         return self.clear_messages()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
@@ -186,6 +193,7 @@ class Outbox:
             or self._rpc_frames
             or self._heartbeat_replies
             or self._control
+            or self._large is not None
         )
 
     @property
@@ -205,11 +213,23 @@ class Outbox:
             writer.add(frame_type, [payload], len(payload))
         self._control.clear()
         self._take_urgent(writer)
-        while writer.size < bytes_wanted and (self._rpc_frames or self._bulk):
-            self._take_rpc_frames(writer, min(bytes_wanted, writer.size + QUANTUM_BYTES))
-            if self._bulk:
+        while writer.size < bytes_wanted and (self._rpc_frames or self._bulk or self._large is not None):
+            if self._large is None:
+                self._take_rpc_frames(writer, min(bytes_wanted, writer.size + QUANTUM_BYTES))
+            elif fragment := next(self._large, None):
+                writer.add(FrameType.FRAGMENT, fragment, _size_of(fragment))
+            else:
+                self._large = None
+            if self._bulk and self._large is None:
                 self._take_bulk(writer)
         return writer.finish()
+
+    def _take_frame(self, writer: FrameWriter, frame_type: FrameType, buffers: list[bytes], size: int) -> None:
+        """Moves a frame into `writer`, or begins to send it in fragments."""
+        if size <= WHOLE_BYTES_MAX:
+            writer.add(frame_type, buffers, size)
+        else:
+            self._large = _fragments(frame_type, buffers, size)
 
     def _take_urgent(self, writer: FrameWriter) -> None:
         """Moves all urgent messages into `writer`. If everything is small, the Appends share their frame."""
@@ -243,13 +263,13 @@ class Outbox:
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
         """Moves RPC frames into `writer` until it holds `size_wanted` bytes. Cancelled ones are dropped."""
         frames = self._rpc_frames
-        while frames and writer.size < size_wanted:
+        while frames and writer.size < size_wanted and self._large is None:
             frame = frames.popleft()
             self._rpc_bytes -= frame.size
             if frame.cancelled:
                 continue
             frame.sent = True
-            writer.add(frame.frame_type, frame.buffers, frame.size)
+            self._take_frame(writer, frame.frame_type, frame.buffers, frame.size)
 
     def _take_bulk(self, writer: FrameWriter) -> None:
         """Moves Appends into `writer` as one frame: at least one, and more while they fit into `QUANTUM_BYTES`."""
@@ -263,7 +283,16 @@ class Outbox:
             size += message_bytes
             count += 1
             self._bulk_bytes -= message_bytes
-        _add_section(writer, messages, count, size)
+        self._take_frame(writer, FrameType.RAFT, [encode_head(count), *messages], size)
+
+
+def _fragments(frame_type: FrameType, buffers: list[bytes], size: int) -> Iterator[list[bytes]]:
+    """Yields the payload of each FRAGMENT of a frame whose `buffers` have `size` bytes."""
+    for buffer in buffers:
+        for at in range(0, len(buffer), QUANTUM_BYTES):
+            part = buffer[at : at + QUANTUM_BYTES]
+            size -= len(part)
+            yield [part, bytes([0 if size else frame_type])]
 
 
 def _add_section(writer: FrameWriter, buffers: list[bytes], count: int, size: int) -> None:

@@ -14,7 +14,8 @@ from raftcache.transport.frames import (
     encode_frame,
 )
 
-frames = st.lists(st.tuples(st.sampled_from(FrameType), st.binary(max_size=300)), max_size=8)
+WHOLE_TYPES = [each for each in FrameType if each is not FrameType.FRAGMENT]
+frames = st.lists(st.tuples(st.sampled_from(WHOLE_TYPES), st.binary(max_size=300)), max_size=8)
 
 
 def write(contents: list[tuple[FrameType, bytes]]) -> bytes:

@@ -2,10 +2,11 @@
 
 import pytest
 
+from raftcache.errors import ProtocolError
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Message, VoteReply
 from raftcache.transport.codec import decode_section
-from raftcache.transport.frames import FrameParser, FrameType
+from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.outbox import QUANTUM_BYTES, SECTION_BYTES_MAX, URGENT_BYTES_MAX, Outbox, RpcFrame
 from tests.framework.network.peers import append, heartbeat
 
@@ -43,6 +44,33 @@ def test_one_flush_of_small_messages_is_one_frame() -> None:
     kinds = [type(message) for _, message in messages_of(data)]
     assert kinds == [Heartbeat] * 64 + [VoteReply, AppendEntries]
     assert outbox.is_empty()
+
+
+def test_large_frames_leave_in_fragments_between_which_heartbeats_pass() -> None:
+    """No write is much larger than asked, and the receiver gets each large frame whole and in order."""
+    outbox, parser, request = Outbox(), FrameParser(), RpcFrame(FrameType.REQUEST, [b"head", b"", b"abc" * MIB])
+    appends = [(ShardId(1), append(index, size)) for index, size in enumerate([3 * MIB, 100, 5 * MIB], 1)]
+    assert all([outbox.add_rpc_frame(request), *[outbox.add_message(*each) for each in appends]])
+    frames, writes = [], 0
+    while not outbox.is_empty():
+        outbox.add_message(ShardId(7), heartbeat())
+        data, writes = outbox.take(MIB), writes + 1
+        assert len(data) < MIB + 2 * QUANTUM_BYTES
+        parser.receive(bytes(data))
+        while not parser.needs_data:
+            frames += filter(None, [parser.next_frame()])
+    messages = [message for kind, payload in frames if kind is FrameType.RAFT for message in decode_section(payload)]
+    assert (appends, writes) == ([each for each in messages if each[0] == 1], messages.count((7, heartbeat())))
+    assert [b"".join(request.buffers)] == [bytes(payload) for kind, payload in frames if kind is FrameType.REQUEST]
+
+
+@pytest.mark.parametrize("fragments", [[b""], [b"x\x0f"], [bytes(600), bytes(600)]])
+def test_fragments_that_are_malformed_or_too_long_together_are_refused(fragments: list[bytes]) -> None:
+    """A peer cannot get around the limit on a frame by fragments."""
+    parser = FrameParser(1000)
+    parser.receive(b"".join([encode_frame(FrameType.FRAGMENT, each) for each in fragments]))
+    with pytest.raises(ProtocolError):
+        [parser.next_frame() for _ in fragments]
 
 
 @pytest.mark.slow
