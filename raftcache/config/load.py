@@ -6,7 +6,6 @@ Rules of this file:
   the setting, its source, the value and what is allowed. For an unknown name it suggests the nearest known one;
 - each source yields `{(section, key): RawSetting}`, so that one function parses the values of all sources. TOML gives
   numbers and booleans, the environment and the command line give text;
-- a limit of `DERIVED_LIMITS` that no source sets rises above its default if the other settings need that;
 - rules that involve several settings are checked once, on the result (`check`);
 - no clocks, no network, no name resolution. Certificates are opened where they are used.
 
@@ -19,14 +18,13 @@ import difflib
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
+from dataclasses import MISSING, Field, asdict, dataclass, fields
 from pathlib import Path
 from typing import assert_never
 
 from raftcache.config.ports import ALL_PORTS, OFF, parse_per_port
 from raftcache.config.quantities import (
     DURATION_EXAMPLES,
-    MIB,
     SIZE_EXAMPLES,
     format_duration,
     format_size,
@@ -34,24 +32,11 @@ from raftcache.config.quantities import (
     parse_size,
 )
 from raftcache.config.settings import AUTO, Config, Setting, SettingType, setting_of
-from raftcache.config.validation import check, minimum_of
+from raftcache.config.validation import check
 from raftcache.errors import ConfigError
 from raftcache.net.addresses import parse_address
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
-
-DERIVED_LIMITS = (
-    ("limits", "transaction_bytes_max"),
-    ("limits", "scan_bytes_max"),
-    ("limits", "batch_bytes_max"),
-    ("limits", "frame_bytes_max"),
-    ("limits", "in_flight_bytes_max"),
-    ("storage", "segment_bytes"),
-)
-"""The `(section, key)` of each limit that must have room for the largest value, transaction or response. These limits
-rise automatically, so an operator who allows larger values changes only one setting. A limit is listed after the limits
-that it depends on.
-"""
 
 Value = str | int | float | bool
 
@@ -116,24 +101,8 @@ def load(
     config = Config(
         **{section.name: section_type(section)(**values.get(section.name, {})) for section in fields(Config)}
     )
-    for section, key in DERIVED_LIMITS:
-        if (section, key) not in found:
-            raised = replace(getattr(config, section), **{key: implied_value(config, section, key)})
-            config = replace(config, **{section: raised})
     check(config)
     return config
-
-
-def implied_value(config: Config, section: str, key: str) -> object:
-    """Returns the value that `section.key` gets if the operator does not set it, which is usually its default. A limit
-    in `DERIVED_LIMITS` is raised to the minimum that the other settings in `config` require, rounded up to whole MiB.
-    """
-    item = _field(section, key)
-    if (section, key) not in DERIVED_LIMITS:
-        return item.default
-    assert isinstance(item.default, int), key
-    needed = -(-minimum_of(config, f"{section}.{key}") // MIB) * MIB
-    return needed if item.default < needed <= setting_of(item).hi else item.default
 
 
 def as_environment(config: Config) -> dict[str, str]:

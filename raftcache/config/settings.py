@@ -31,11 +31,12 @@ VALUE_BYTES_CEILING = 16 * MIB
 in an object store.
 """
 
+REQUEST_BYTES_DEFAULT = VALUE_BYTES_CEILING + MIB
+"""The default limit of a request and of a transaction, which have room for the largest value beside small ones."""
+
 TRANSACTION_OPERATIONS_CEILING = 1_024
 TRANSACTION_BYTES_CEILING = 32 * MIB
-"""The highest allowed `limits.transaction_bytes_max`, because a transaction must fit into one log entry. It is twice the
-largest value, so one compare-and-write always fits.
-"""
+"""The most bytes of a transaction that a replica applies. It must fit into one log entry."""
 SESSION_REPLY_BYTES_CEILING = 32 * MIB
 """The highest allowed `limits.session_reply_bytes_max`, because a session and its saved responses are stored in one
 record. The last response may exceed it.
@@ -551,12 +552,12 @@ class LimitsSection:
     """The settings that limit requests and the node's load. A request beyond a limit gets an error with its value."""
 
     value_bytes_max: int = field(
-        default=1 * MIB,
+        default=VALUE_BYTES_CEILING,
         metadata=_size(
             1,
             VALUE_BYTES_CEILING,
-            description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you "
-            "set it, transaction_bytes_max rises as far as this needs.",
+            description="The maximum size of a value, an element of a collection or a published message. A node "
+            "with less than 1 GiB of memory accepts at most 1/64 of its memory.",
         ),
     )
     batch_reply_bytes_max: int = field(
@@ -570,12 +571,12 @@ class LimitsSection:
         ),
     )
     transaction_bytes_max: int = field(
-        default=4 * MIB,
+        default=REQUEST_BYTES_DEFAULT,
         metadata=_size(
             4 * KIB,
-            TRANSACTION_BYTES_CEILING,
+            REQUEST_BYTES_DEFAULT,
             description="The maximum bytes of keys and values in one transaction, counting both branches and the "
-            "conditions. The maximum size of a request rises with it.",
+            "conditions.",
         ),
     )
     redis_call_bytes_max: int = field(
@@ -625,10 +626,8 @@ class LimitsSection:
     """The maximum number of operations in one batch. At a measured 7.5 us each, the default is about 10 ms of work for
     one shard.
     """
-    batch_bytes_max: int = field(default=4 * MIB, metadata=_size(4 * KIB, 32 * MIB))
-    """The maximum size of one request, be it a single put, a batch or a transaction. The default is gRPC's for received
-    messages.
-    """
+    batch_bytes_max: int = field(default=REQUEST_BYTES_DEFAULT, metadata=_size(4 * KIB, 32 * MIB))
+    """The maximum size of one request, be it a single put, a batch or a transaction."""
     transaction_operations_max: int = field(default=128, metadata=_count(1, TRANSACTION_OPERATIONS_CEILING))
     """The maximum number of operations in each branch of a transaction, and of its conditions (etcd: 128)."""
     scan_entries_max: int = field(default=4_096, metadata=_count(1, 1 << 20))
@@ -642,7 +641,7 @@ class LimitsSection:
     """
     step_records: int = field(default=2_048, metadata=_count(1, 65_536))
     """The most keys and pages in one log entry of a Redis commit. Decoding so many takes about 10 ms."""
-    frame_bytes_max: int = field(default=8 * MIB, metadata=_size(128 * KIB, 128 * MIB))
+    frame_bytes_max: int = field(default=20 * MIB, metadata=_size(128 * KIB, 128 * MIB))
     """The maximum size of one frame between nodes. It must hold a full append message, a request of batch_bytes_max,
     and headers. A connection uses the lower value of its two ends.
     """
@@ -653,7 +652,7 @@ class LimitsSection:
     in_flight_bytes_max: int = field(default=256 * MIB, metadata=_size(1 * MIB, 64 * GIB))
     """The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit applies to the
     partial requests and unsent responses of all connections together; beyond it, the connection that buffers most is
-    closed.
+    closed. So a node raises it to two of its largest responses.
     """
     leader_timeout_ms: int = field(default=5_000, metadata=_duration_ms(10, 600_000))
     """How long a request waits for its shard to have a leader, unless its own deadline is earlier. The default is
@@ -770,8 +769,8 @@ class RedisSection:
     """The size limit of each database that this node creates. Beyond it, keys are evicted by the policy s3fifo. 0 means
     no limit and no eviction. CONFIG SET maxmemory changes an existing database.
     """
-    script_memory_bytes: int = field(default=64 << 20, metadata=_size(16 << 20, 1 << 30))
-    """The memory limit of the Lua interpreter, including uncollected garbage."""
+    script_memory_bytes: int = field(default=256 << 20, metadata=_size(16 << 20, 1 << 30))
+    """The memory limit of the Lua interpreter, including garbage. Passing a value on takes several times its size."""
     tracking_bytes_max: int = field(default=64 << 20, metadata=_size(1 << 20, 1 << 30))
     """The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key takes about
     800 bytes. Beyond the limit, the least recently read keys of the user who holds the most memory are invalidated.

@@ -7,7 +7,7 @@
 import json
 import textwrap
 
-from raftcache.config.load import format_value, implied_value, public_fields, section_fields, section_names
+from raftcache.config.load import format_value, public_fields, section_fields, section_names
 from raftcache.config.settings import Config, Setting, SettingType, setting_of
 
 _WIDTH = 120
@@ -35,11 +35,7 @@ def _dump(config: Config, *, only_changed: bool) -> str:
         lines = []
         for key, item in section_fields(section).items():
             setting, value = setting_of(item), getattr(getattr(config, section), key)
-            if setting.description:
-                is_shown = not only_changed or value != item.default
-            else:
-                is_shown = value != implied_value(config, section, key)
-            if is_shown:
+            if value != item.default or (setting.description and not only_changed):
                 lines.append(f"{key} = {toml_value(setting, value)}")
         if lines:
             blocks.append("\n".join([f"[{section}]", *lines]))

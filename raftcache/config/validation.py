@@ -77,13 +77,6 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
         yield ConfigViolation("telemetry.otlp_endpoint", problem)
 
 
-def minimum_of(config: Config, path: str) -> int:
-    """Returns the smallest valid value of the size setting `path`, given the other settings."""
-    return max(
-        least for name, _, least, _ in (*_limit_requirements(config), *_capacity_requirements(config)) if name == path
-    )
-
-
 def _check_timing(config: Config) -> Iterator[ConfigViolation]:
     """Yields a violation if the election timeout is too short for the heartbeat interval."""
     raft = config.raft
@@ -127,7 +120,6 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             limits.value_bytes_max,
             "one value of limits.value_bytes_max",
         ),
-        ("limits.scan_bytes_max", limits.scan_bytes_max, record, "one record of the largest key and value"),
         (
             "limits.transaction_bytes_max",
             limits.transaction_bytes_max,
@@ -154,19 +146,6 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             limits.session_reply_bytes_max,
             "one session's limits.session_reply_bytes_max",
         ),
-        (
-            "limits.in_flight_bytes_max",
-            limits.in_flight_bytes_max,
-            limits.batch_bytes_max,
-            "one limits.batch_bytes_max",
-        ),
-        (
-            # When all client connections together buffer more than this, the one that buffers most is closed.
-            "limits.in_flight_bytes_max",
-            limits.in_flight_bytes_max,
-            2 * max(limits.batch_reply_bytes_max, limits.scan_bytes_max),
-            "two responses of limits.batch_reply_bytes_max (or scan_bytes_max)",
-        ),
     )
 
 
@@ -183,7 +162,6 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             memtables,
             f"memtables of {format_size(storage.memtable_bytes)}",
         ),
-        ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "one frame of limits.frame_bytes_max"),
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         (
             "storage.log_bytes_max",

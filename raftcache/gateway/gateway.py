@@ -255,7 +255,7 @@ class Gateway:
         """
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
-        advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
+        advice = "split it"
         takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge

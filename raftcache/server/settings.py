@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from raftcache.config.ports import advertise_override
-from raftcache.config.settings import Config, LimitsSection, StorageSection
+from raftcache.config.quantities import MIB
+from raftcache.config.settings import REQUEST_BYTES_DEFAULT, Config, LimitsSection, RedisSection, StorageSection
 from raftcache.config.validation import MEMTABLES_PER_MEMORY_MIN
 from raftcache.net.addresses import parse_address
 from raftcache.server.system.memory import memory_reserve
@@ -17,25 +18,26 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes while it is
     low on memory, so oversized buffers, once full, would block writes for ever.
 
-    Only settings that were left at their default shrink. The exception is a memtable so large that memory would run out
-    before it fills. No setting goes below what `config.validation` requires. The limit on requests in flight allows for
-    each taking about three times its size in memory.
+    Only settings that were left at their default shrink, except for the memtable and the size of a value. A value takes
+    up to 16 times its size while it is written, and that must fit into the reserve of memory. The limit on requests in
+    flight allows for each taking about three times its size. No setting goes below what `config.validation` requires.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:
         return min(value, max(memory_bytes // part, least)) if value == default else value
 
     storage, limits = config.storage, config.limits
-    reply = fit(
-        limits.batch_reply_bytes_max, LimitsSection().batch_reply_bytes_max, part=32, least=limits.value_bytes_max
-    )
-    call = fit(
-        limits.redis_call_bytes_max, LimitsSection().redis_call_bytes_max, part=16, least=limits.transaction_bytes_max
-    )
-    needed = max(limits.batch_bytes_max, 2 * reply, 2 * call, 2 * limits.scan_bytes_max)
+    value = min(limits.value_bytes_max, memory_bytes // 64 // MIB * MIB)
+    reply = fit(limits.batch_reply_bytes_max, LimitsSection().batch_reply_bytes_max, part=32, least=value)
+    transaction = fit(limits.transaction_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=value + MIB)
+    batch = fit(limits.batch_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=max(transaction, value + MIB))
+    in_flight = fit(limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16)
+    call = fit(limits.redis_call_bytes_max, LimitsSection().redis_call_bytes_max, part=16)
     memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)
+    script = fit(config.redis.script_memory_bytes, RedisSection().script_memory_bytes, part=8, least=64 * MIB)
     return replace(
         config,
+        redis=replace(config.redis, script_memory_bytes=script),
         storage=replace(
             storage,
             memtable_bytes=min(memtable_bytes, memory_bytes // MEMTABLES_PER_MEMORY_MIN),
@@ -44,11 +46,12 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
         limits=replace(
             limits,
             memory_bytes_max=memory_bytes,
+            value_bytes_max=value,
             batch_reply_bytes_max=reply,
             redis_call_bytes_max=call,
-            in_flight_bytes_max=fit(
-                limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16, least=needed
-            ),
+            transaction_bytes_max=transaction,
+            batch_bytes_max=batch,
+            in_flight_bytes_max=max(in_flight, batch, 2 * reply, 2 * call, 2 * limits.scan_bytes_max),
         ),
     )
 

@@ -114,7 +114,7 @@ class Request:
     cost_bytes: int = 0
     """The approximate bytes of memory that the request occupies. They count against `limits.in_flight_bytes_max`."""
     reply_cost_bytes: int = 0
-    """The most bytes that the reply to this write can have; 0 for a read."""
+    """The bytes that the reply to this write is expected to have at most; 0 for a read."""
     retry_until_ns: int = 0
     """Until this time the node keeps looking for the shard's leader and retries the request by itself. Afterwards the
     caller gets the error.

@@ -187,14 +187,21 @@ def _is_simple(put: Put) -> bool:
 
 def _encode_packed(parts: list[bytes], command: Command, flags: int, later_tokens: bytes = b"") -> None:
     """Appends `command` to `parts` in the general encoding, which serves all commands but plain puts."""
-    body, stamp = encode_operation(command.operation), command.stamp
+    body, value = _operation_parts(command.operation)
+    stamp = command.stamp
     tag = TAG_BY_OPERATION[type(command.operation)]
     identity = b""
     if command.idempotency is not None:
         flags, identity = flags | _IDEMPOTENT, command.idempotency
     elif stamp is not None:
         flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
-    parts += (_head(tag, flags, command.slot, len(later_tokens), len(body)), identity, later_tokens, body)
+    parts += (
+        _head(tag, flags, command.slot, len(later_tokens), len(body) + len(value)),
+        identity,
+        later_tokens,
+        body,
+        value,
+    )
 
 
 def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
@@ -300,13 +307,19 @@ def encode_operation(operation: Operation) -> bytes:
 
     Raises: `ValueError` if a number does not fit its field.
     """
+    body, value = _operation_parts(operation)
+    return body + value if value else body
+
+
+def _operation_parts(operation: Operation) -> tuple[bytes, bytes]:
+    """Returns the bytes of `encode_operation` in two parts, so that the value of a simple put is not copied."""
     if type(operation) is Put and _is_simple(operation):
         try:
             head = _SIMPLE_PUT.pack(operation.namespace, operation.ttl_ms, len(operation.key), len(operation.value))
         except struct_error as error:
             raise ValueError(f"Put cannot be encoded: {error}") from error
-        return b"".join([head, operation.key, operation.value])
-    return _OPERATION.encode(operation)
+        return head + operation.key, operation.value
+    return _OPERATION.encode(operation), b""
 
 
 def decode_operation(data: bytes) -> Operation:

@@ -1378,7 +1378,7 @@ class BatchRequest(_message.Message):
     """The namespace of the operations that name none."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
-        """The operations: at most 1,000 of them, in at most 4 MiB, which rises with `limits.transaction_bytes_max`."""
+        """The operations: at most 1,000 of them, in at most 17 MiB."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, which accept values beyond gRPC's default size of a message."""
-    settings = {"limits.value_bytes_max": "6MiB", "storage.watch_history_bytes": "64MiB"}
+    settings = {"limits.value_bytes_max": "6MiB"}
     with running(tmp_path_factory.mktemp("cluster"), shards=1, settings=settings) as cluster:
         yield cluster
 

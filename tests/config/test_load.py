@@ -192,19 +192,3 @@ def test_a_setting_of_an_older_release_points_to_the_changelog(tmp_path: Path, t
     path.write_text(text)
     with pytest.raises(ConfigError, match="help changelog` lists"):
         load(path=path)
-
-
-@pytest.mark.parametrize(
-    ("flags", "mebibytes"),
-    [
-        ({"limits.value_bytes_max": "2MiB"}, (4, 4, 4, 8)),
-        ({"limits.value_bytes_max": "16MiB"}, (17, 17, 17, 19)),
-        ({"limits.value_bytes_max": "8MiB", "limits.batch_bytes_max": "20MiB"}, (9, 9, 20, 22)),
-        ({"limits.transaction_bytes_max": "16MiB"}, (16, 4, 16, 18)),
-    ],
-)
-def test_limits_that_are_not_set_rise_as_far_as_needed(flags: dict[str, str], mebibytes: tuple[int, ...]) -> None:
-    """One setting allows larger values or transactions, and a limit that the operator has set stays."""
-    limits = load(flags=flags).limits
-    found = limits.transaction_bytes_max, limits.scan_bytes_max, limits.batch_bytes_max, limits.frame_bytes_max
-    assert tuple(each << 20 for each in mebibytes) == found

@@ -27,11 +27,9 @@ def test_the_defaults_break_no_rule() -> None:
         ({"raft.heartbeat_ticks": 3}, "raft.election_timeout_ticks"),
         ({"raft.election_timeout_ticks": 5}, "raft.election_timeout_ticks"),
         ({"limits.value_bytes_max": "5MiB", "limits.batch_bytes_max": "4MiB"}, "limits.batch_bytes_max"),
-        ({"limits.scan_bytes_max": "512KiB"}, "limits.scan_bytes_max"),
         ({"limits.transaction_bytes_max": "8MiB", "limits.batch_bytes_max": "4MiB"}, "limits.batch_bytes_max"),
-        ({"limits.batch_bytes_max": "8MiB", "limits.frame_bytes_max": "8MiB"}, "limits.frame_bytes_max"),
+        ({"limits.batch_bytes_max": "20MiB"}, "limits.frame_bytes_max"),
         ({"raft.append_bytes_max": "8MiB", "limits.frame_bytes_max": "8MiB"}, "limits.frame_bytes_max"),
-        ({"storage.segment_bytes": "4MiB"}, "storage.segment_bytes"),
         ({"storage.log_bytes_max": "64MiB"}, "storage.log_bytes_max"),
         ({"storage.log_bytes_per_checkpoint": "2GiB"}, "storage.log_bytes_max"),
         ({"storage.shard_bytes_max": "1GiB"}, "storage.shard_bytes_max"),
@@ -42,12 +40,6 @@ def test_the_defaults_break_no_rule() -> None:
         ),
         ({"raft.inflight_bytes_max": "512KiB"}, "raft.inflight_bytes_max"),
         ({"raft.uncommitted_bytes_max": "2MiB"}, "raft.uncommitted_bytes_max"),
-        ({"limits.in_flight_bytes_max": "2MiB"}, "limits.in_flight_bytes_max"),
-        (
-            {"limits.batch_reply_bytes_max": "512MiB", "limits.in_flight_bytes_max": "256MiB"},
-            "limits.in_flight_bytes_max",
-        ),
-        ({"limits.in_flight_bytes_max": "40MiB"}, "limits.in_flight_bytes_max"),
         ({"limits.session_reply_bytes_total_max": "512KiB"}, "limits.session_reply_bytes_total_max"),
         ({"listen.peer": "127.0.0.1:7400"}, "listen.peer"),
         ({"node.name": "caf\udce9"}, "node.name"),
@@ -126,7 +118,7 @@ def test_free_ports_may_be_asked_for_on_all_three_listeners() -> None:
 def test_no_limit_can_exceed_its_ceiling() -> None:
     """The highest allowed value of a limit is the one that the state machine checks when it applies a command."""
     for item in fields(LimitsSection):
-        if item.name in ("key_bytes_max", "value_bytes_max", "transaction_operations_max", "transaction_bytes_max"):
+        if item.name in ("key_bytes_max", "value_bytes_max", "transaction_operations_max"):
             assert getattr(CEILINGS, item.name) == setting_of(item).hi, item.name
 
 

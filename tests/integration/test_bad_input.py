@@ -24,6 +24,9 @@ MIB = 1 << 20
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One node, two shards, few connections, few requests in flight."""
     settings = {"limits.connections_max": CONNECTIONS_MAX, "limits.in_flight_requests_max": IN_FLIGHT_MAX}
+    settings |= {"limits.value_bytes_max": "1MiB"} | {
+        f"limits.{what}_bytes_max": "4MiB" for what in ("batch", "transaction")
+    }
     with running(tmp_path_factory.mktemp("input"), nodes=1, shards=2, settings=settings) as cluster:
         yield cluster
 

@@ -95,16 +95,16 @@ def test_every_round_finishes_behind_haproxy_while_each_node_is_killed(tmp_path:
     assert "Connection to broker lost" in worker_log.read_text()
 
 
-@pytest.mark.parametrize(("limit", "size"), [("9MiB", 8 << 20), ("16MiB", (16 << 20) - 1000)])
-def test_one_setting_allows_a_large_result(tmp_path: Path, limit: str, size: int) -> None:
+def test_a_large_result_needs_no_setting(tmp_path: Path) -> None:
     """Celery stores and publishes the result. A job with large arguments passes through the queue."""
+    size = (16 << 20) - 1000
     source = f"""
 from tasks import report, total
 assert {size} == len(report.delay({size}).get(timeout=150))
 assert {size // 8} == total.delay([1] * {size // 8}).get(timeout=150)
 """
     with (
-        serving_redis(tmp_path, SETTINGS | {"limits.value_bytes_max": limit}) as cluster,
+        serving_redis(tmp_path, SETTINGS) as cluster,
         program(port_of(cluster), tmp_path / "worker.log", *WORKER),
         program(port_of(cluster), tmp_path / "caller.log", "-c", source) as caller,
     ):

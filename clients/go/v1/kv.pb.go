@@ -3036,7 +3036,7 @@ type BatchRequest struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The operations: at most 1,000 of them, in at most 4 MiB, which rises with `limits.transaction_bytes_max`.
+	// The operations: at most 1,000 of them, in at most 17 MiB.
 	Operations []*Operation `protobuf:"bytes,1,rep,name=operations,proto3" json:"operations,omitempty"`
 	// The namespace of the operations that name none.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`

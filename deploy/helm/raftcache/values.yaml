@@ -68,7 +68,7 @@ clusterSettings: {}
 # says how much would be lost. A lower backup.keep needs it too, to take effect. Give it for one upgrade, with --set.
 confirmLoss: false
 # Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
-#   limits: {value_bytes_max: 8MiB}
+#   limits: {connections_max: 20000}
 settings: {}
 
 service:

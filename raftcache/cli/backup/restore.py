@@ -23,12 +23,11 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import TOO_LARGE, larger_values_hint
+from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.config.quantities import MIB, parse_size
-from raftcache.config.settings import VALUE_BYTES_CEILING
+from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, last_page_number_of
 from raftcache.statemachine.model.layout import decode_record, namespace_of
@@ -187,9 +186,7 @@ class _LargestRecord:
 
     @contextmanager
     def explaining_limits(self) -> Iterator[None]:
-        """Catches the errors for a value that is too large, and raises a `CliError` that names the size limit that this
-        backup needs.
-        """
+        """Turns the errors for a value that is too large into a `CliError` that names its size."""
         try:
             yield
         except TOO_LARGE as error:
@@ -197,14 +194,10 @@ class _LargestRecord:
             # A smaller record may have a slightly larger value, which the node then reports.
             refused = int(error.metadata.get("actual", 0)) if isinstance(error, ValueTooLarge) else 0
             size = max(len(self.request.keys[0].value), refused)
-            hint = larger_values_hint(min(size, VALUE_BYTES_CEILING))
-            if size > VALUE_BYTES_CEILING:
-                # Only a page of a collection, which holds several values, can be this large.
-                hint += f"\nalso set limits.transaction_bytes_max to {size // MIB + 2}MiB"
             raise CliError(
                 f"the backup has a value of {size} bytes, more than this cluster's limits.value_bytes_max allows",
                 code=ExitCode.USAGE,
-                hint=f"{hint}\nthe cluster refuses clients until the restore is complete",
+                hint=f"{TOO_LARGE_HINT}\nthe cluster refuses clients until the restore is complete",
             ) from error
 
 

@@ -38,7 +38,6 @@ from raftcache.errors import RaftCacheError
 CLIENTS_MAX = 4_096
 KEYS_MAX = 1_000_000
 SIZE_MAX = 1 << 20
-"""The largest value size in bytes, which is the default of `limits.value_bytes_max`."""
 SECONDS_MAX = 3_600.0
 BATCH_BYTES = 1 << 20
 BATCH_OPERATIONS = 500
@@ -126,7 +125,7 @@ def bench(
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
     if size > SIZE_MAX:
-        raise click.UsageError("--size is at most 1MiB, the largest value that a cluster takes by default")
+        raise click.UsageError("--size is at most 1MiB, because every client holds a value")
     prefix = f"raftcache-bench/{secrets.token_hex(4)}/".encode()
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)

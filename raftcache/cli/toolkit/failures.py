@@ -62,6 +62,7 @@ TOO_LARGE = (errors.ValueTooLarge, errors.BatchTooLarge)
 """The errors with which a node refuses a single value that exceeds `limits.value_bytes_max`. `BatchTooLarge` means that
 the value exceeds even the limit on a whole request.
 """
+TOO_LARGE_HINT = "a value may have 16MiB if every node has 1GiB of memory, and none has lowered limits.value_bytes_max"
 
 _Value = TypeVar("_Value")
 
@@ -89,20 +90,6 @@ def translate_errors(*, writes: bool) -> Iterator[None]:
         yield
     except errors.RaftCacheError as error:
         raise to_cli_error(error, writes=writes) from error
-
-
-def larger_values_hint(size: int) -> str:
-    """Returns the advice for a restore or import that has failed because the nodes refuse a value of `size` bytes."""
-    from raftcache.config.quantities import MIB
-    from raftcache.config.settings import VALUE_BYTES_CEILING
-
-    if size > VALUE_BYTES_CEILING:
-        return f"limits.value_bytes_max can be at most {VALUE_BYTES_CEILING // MIB}MiB"
-    needed = f"{-(-size // MIB)}MiB"
-    return (
-        f'set value_bytes_max = "{needed}" under [limits] on every node, restart them, and run this command again\n'
-        f"`raftcache dev` and `raftcache serve` also take --set limits.value_bytes_max={needed}"
-    )
 
 
 def _limit_hint(error: errors.RaftCacheError) -> str:

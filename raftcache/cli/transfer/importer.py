@@ -8,7 +8,7 @@ from functools import cache
 from typing import NoReturn
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import TOO_LARGE, larger_values_hint, to_cli_error
+from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT, to_cli_error
 from raftcache.cli.toolkit.output import printable
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
 from raftcache.cli.transfer.lines import KeyLine
@@ -168,7 +168,7 @@ class Importer:
             raise CliError(
                 f"line {number}: the value has {size} bytes, more than limits.value_bytes_max allows",
                 code=ExitCode.USAGE,
-                hint=f"{larger_values_hint(size)}\n{_PARTLY_IMPORTED}",
+                hint=f"{TOO_LARGE_HINT}\n{_PARTLY_IMPORTED}",
             )
         code = to_cli_error(error, writes=True).code
         raise CliError(f"line {number}: {error.message}", code=code, hint=_PARTLY_IMPORTED)

@@ -11,7 +11,7 @@ from raftcache.errors import RaftCacheError
 BATCH_KEYS_MAX = 500
 """The most values in one batch, which is half of what a node accepts."""
 BATCH_BYTES_MAX = 1 << 20
-"""The most bytes in a batch of several values, which is a quarter of what a node accepts by default."""
+"""The most bytes in a batch of several values."""
 
 
 class ValueWriter:

@@ -29,7 +29,7 @@ from raftcache.v1 import kv_pb2, types_pb2
 CHUNK_OPERATIONS = 500
 """The maximum number of operations in one request of a batch: half of the default of `limits.batch_operations_max`."""
 CHUNK_BYTES = 1 << 20
-"""The maximum bytes of keys and values in one request of a batch: a quarter of the default of `limits.batch_bytes_max`.
+"""The maximum bytes of keys and values in one request of a batch.
 A larger operation is sent alone.
 """
 

@@ -10,7 +10,7 @@ from typing import Final
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 
 RECEIVING_BYTES: Final = 1 << 20
-"""The memory that is reserved for a command that is still arriving. It is the default limit on a value."""
+"""The memory that is reserved for a command that is still arriving."""
 
 
 class InputPermits:

@@ -207,11 +207,7 @@ class ReplicatedDocument(Generic[D]):
         settings, size = self._env.settings, operation.request_bytes()
         # An entry that does not fit into a frame could never be replicated, and would stop the catalog for good.
         if size + max(settings.raft.entry_bytes_max, settings.raft.append_bytes_max) > settings.limits.frame_bytes_max:
-            done(
-                BatchTooLarge(
-                    f"this change of the cluster metadata takes {size} bytes: raise limits.transaction_bytes_max to that"
-                )
-            )
+            done(BatchTooLarge(f"this change of the cluster metadata takes {size} bytes, too many for one log entry"))
             return
 
         def on_result(result: object) -> None:

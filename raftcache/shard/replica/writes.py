@@ -56,9 +56,7 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
-"""The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
-`limits.value_bytes_max`. Large replies make an entry slow to apply, which delays the next entry.
-"""
+"""The most expected reply bytes of one log entry: those of 128 conditional writes. Large replies make it slow to apply."""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 """The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
 

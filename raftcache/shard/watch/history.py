@@ -9,7 +9,8 @@ Rules of this file:
 - a history begins with its `StateMachine`: at a checkpoint or a snapshot. That of a shard which a split has
   created begins no earlier than the parent's last revision;
 - after each event-loop iteration, all histories together are trimmed to `watch_history_bytes`. The largest is trimmed
-  first, so a busy shard does not displace a quiet one's changes.
+  first, so a busy shard does not displace a quiet one's changes;
+- large chunks get room for three of the largest values on top, so that overwriting one ends no watcher.
 """
 
 from bisect import bisect_right
@@ -32,6 +33,8 @@ CHANGE_OVERHEAD_BYTES: Final = 200
 """The memory that a change takes besides its key and records: six list items, three `bytes` headers and an `int`."""
 CHUNK_BYTES: Final = 64 << 10
 """The size of the chunks in which a history is stored, and dropped."""
+LARGE_CHUNK_BYTES: Final = 2 << 20
+"""The size from which a chunk is large. Only large values or commits make one."""
 PAGE_BYTES: Final = 128 << 10
 """The size of a page of changes, which is exceeded only to complete a revision. It holds some 300 small changes, which
 take about a millisecond to encode.
@@ -76,6 +79,8 @@ class WatchHistory:
         self._floor: int = machine.revision
         self._revision: int = machine.revision
         self.held_bytes = 0
+        self.large_bytes = 0
+        """The part of `held_bytes` that lies in large chunks."""
         self._chunks: list[ChangeList] = []
         """The changes, oldest first.
         Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
@@ -107,7 +112,7 @@ class WatchHistory:
             return 0
         if changes.lacks_records:
             # Watchers must not be told that a key was absent before. They get `Compacted`, as if the history had been trimmed.
-            dropped, self.held_bytes, self._chunks = self.held_bytes, 0, []
+            dropped, self.held_bytes, self.large_bytes, self._chunks = self.held_bytes, 0, 0, []
             self._floor = self._revision = changes.revisions[-1]
             return -dropped
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
@@ -115,6 +120,7 @@ class WatchHistory:
         self._chunks[-1].extend(changes)
         self._revision = changes.revisions[-1]
         self.held_bytes += _bytes_of(changes)
+        self.large_bytes += _large_bytes_of(self._chunks[-1])
         return _bytes_of(changes)
 
     def drop_oldest(self) -> int:
@@ -122,6 +128,7 @@ class WatchHistory:
         chunk = self._chunks.pop(0)
         self._floor = chunk.revisions[-1]
         self.held_bytes -= _bytes_of(chunk)
+        self.large_bytes -= _large_bytes_of(chunk)
         return _bytes_of(chunk)
 
     def page(self, after: int, *, through_max: int = 0, pages: int = 1) -> HistoryPage:
@@ -183,6 +190,7 @@ class WatchHistories:
         delivering the new changes to watchers: one unit per change, plus one per KiB.
         """
         self._bytes_max = settings.storage.watch_history_bytes
+        self._large_bytes_max = 3 * settings.limits.value_bytes_max
         self._clock = env.clock
         self._registry = registry
         self._by_shard: dict[ShardId, WatchHistory] = {}
@@ -239,7 +247,11 @@ class WatchHistories:
     def trim(self) -> None:
         """Drops the oldest changes of the largest histories until all fit into `watch_history_bytes`."""
         while self.held_bytes > self._bytes_max:
-            self.held_bytes -= max(self._by_shard.values(), key=lambda history: history.held_bytes).drop_oldest()
+            histories = self._by_shard.values()
+            large_bytes = min(self._large_bytes_max, sum([history.large_bytes for history in histories]))
+            if self.held_bytes - large_bytes <= self._bytes_max:
+                return
+            self.held_bytes -= max(histories, key=lambda history: history.held_bytes).drop_oldest()
 
     def drop_stale(self) -> None:
         """Frees the histories of replicas that have been removed or have a new state machine."""
@@ -256,6 +268,10 @@ class WatchHistories:
 def change_bytes(change: Change) -> int:
     """Returns the size in bytes of a change: its key plus the stored records from before and after the change."""
     return len(change.key) + len(change.old or b"") + len(change.new or b"")
+
+
+def _large_bytes_of(chunk: ChangeList) -> int:
+    return chunk.data_bytes if chunk.data_bytes >= LARGE_CHUNK_BYTES else 0
 
 
 def _bytes_of(changes: ChangeList) -> int:

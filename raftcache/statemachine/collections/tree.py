@@ -20,7 +20,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftcache.errors import InvalidRequest
+from raftcache.config.settings import VALUE_BYTES_CEILING
+from raftcache.errors import InvalidRequest, ValueTooLarge
 from raftcache.statemachine.collections.nodes import (
     ITEM_OVERHEAD_BYTES,
     Branch,
@@ -39,6 +40,9 @@ BOUND_BYTES_MAX: Final = 128
 """The maximum length of a separator key (the lower bound of a child) in a branch. Keys that share a longer prefix are
 told apart by reading the children, so that very long members cannot make branches large.
 """
+
+ITEM_BYTES_MAX: Final = VALUE_BYTES_CEILING + (512 << 10)
+"""The most bytes of an item's key and value together, because a split or a restore sends its page in one request."""
 
 _DIVIDE_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that the depth stays logarithmic even with long separator keys."""
@@ -290,7 +294,7 @@ class CountedTree:
     # --- Changing -----------------------------------------------------------------------------------------------------
 
     def _insert(self, position: _ItemPosition, key: bytes, value: bytes) -> None:
-        size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
+        size = _item_bytes(key, value)
         self._pager.source.count_added_bytes(size)
         branches, leaf = self._own_path(position, 1)
         leaf.keys.insert(position.at, key)
@@ -303,6 +307,7 @@ class CountedTree:
         """Replaces the value of the item at `position`, and returns the old value."""
         old = position.leaf.values[position.at]
         if old != value:
+            _item_bytes(position.leaf.keys[position.at], value)
             self._pager.source.count_added_bytes(len(value))
             branches, leaf = self._own_path(position, 0)
             leaf.values[position.at] = value
@@ -533,6 +538,14 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
     """Returns the tree whose top node is `encoded`, an array from `CountedTree.encode`. `pager` reads its pages."""
     top = node_of(encoded[0], encoded[1])
     return CountedTree(pager, top, top.item_count())
+
+
+def _item_bytes(key: bytes, value: bytes) -> int:
+    """Returns the bytes that an item takes in a leaf. Raises: `ValueTooLarge` beyond `ITEM_BYTES_MAX`."""
+    size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
+    if size > ITEM_BYTES_MAX:
+        raise ValueTooLarge(f"the parts of an element have {size} bytes together, more than limits.value_bytes_max")
+    return size
 
 
 def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:

@@ -40,6 +40,8 @@ NO_PREVIOUS: Final = bytes(KEY_HASH_BYTES)
 EMPTY_SEGMENT: Final = b"\1\0" + bytes(HASH_BYTES)
 SEGMENT_BYTES: Final = 4_000
 """The size from which a segment takes no more results. With small ones, it then fills one page of the store."""
+RESULT_BYTES_MAX: Final = 4 << 20
+"""The largest result that is kept. A few larger ones would use up a user's share of the space."""
 
 _pack_token: Final = Struct(f">I{KEY_HASH_BYTES}s{REQUEST_HASH_BYTES}s{KEY_HASH_BYTES}s{LIMITS.format[1:]}").pack
 _pack_beginning: Final = Struct("BB").pack
@@ -51,8 +53,9 @@ def make_token(
 ) -> IdempotencyToken:
     """Returns a write's token. `previous` is the key hash of a write that must be applied before it."""
     # A split sends a segment in one frame, which has room for a result of `batch_bytes_max`.
+    result_bytes_max = min(RESULT_BYTES_MAX, limits.batch_bytes_max)
     ttl_ms, bytes_max = limits.idempotency_ttl_ms, limits.idempotency_bytes_max
-    return _pack_token(user, key_hash, request_hash, previous, ttl_ms, bytes_max, limits.batch_bytes_max)
+    return _pack_token(user, key_hash, request_hash, previous, ttl_ms, bytes_max, result_bytes_max)
 
 
 def can_share_run(first: IdempotencyToken, other: IdempotencyToken) -> bool:

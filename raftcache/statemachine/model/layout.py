@@ -121,7 +121,9 @@ def seal(record_key: bytes, body: bytes) -> bytes:
 
 
 def seal_large(record_key: bytes, *, head: bytes, value: bytes) -> bytes:
-    """Returns `seal(record_key, head + value)`, but copies `value` only once."""
+    """Returns `seal(record_key, head + value)`, but copies a large `value` only once."""
+    if len(value) < LARGE_RECORD_BYTES:
+        return seal(record_key, head + value)
     digest = xxh3_64(record_key + head, len(record_key))
     digest.update(value)
     return b"".join([head, value, digest.digest()])

@@ -127,8 +127,7 @@ def check_value(value: bytes, limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if `value` exceeds the limit."""
     if len(value) > limits.value_bytes_max:
         raise ValueTooLarge(
-            f"the value has {len(value)} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or "
-            f"compress it, or raise the setting on every node (at most {VALUE_BYTES_CEILING})",
+            f"the value has {len(value)} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or compress it",
             metadata=limit_metadata("value_bytes_max", limits.value_bytes_max, len(value)),
         )
 

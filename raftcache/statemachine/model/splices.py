@@ -22,6 +22,8 @@ _HEAD_BYTES: Final = 3
 """The number of bytes at the start of a page that hold its count of elements. They change with every insertion,
 wherever it is, and therefore get a splice of their own.
 """
+_COMPARED_BYTES_MAX: Final = 64 << 10
+"""The most bytes that are compared at once. Comparing copies them, and larger copies need fresh memory."""
 
 
 def splices_between(old: bytes, new: bytes) -> bytes:
@@ -32,7 +34,7 @@ def splices_between(old: bytes, new: bytes) -> bytes:
     if shorter <= _HEAD_BYTES + 2 * _SPLICE_BYTES:
         return xxh32_digest(old) + _SPLICE.pack(0, len(old), len(new)) + new
     head = b"" if new.startswith(old[:_HEAD_BYTES]) else _SPLICE.pack(0, _HEAD_BYTES, _HEAD_BYTES) + new[:_HEAD_BYTES]
-    start = _HEAD_BYTES + common_prefix_bytes(old[_HEAD_BYTES:], new[_HEAD_BYTES:])
+    start = common_prefix_bytes(old, new, _HEAD_BYTES)
     kept = _common_suffix_bytes(old, new, shorter - start)
     inserted = new[start : len(new) - kept]
     return xxh32_digest(old) + head + _SPLICE.pack(start, len(old) - kept - start, len(inserted)) + inserted
@@ -55,14 +57,15 @@ def apply_splices(old: bytes, splices: bytes) -> bytes:
     if at != len(splices) or not splices.startswith(xxh32_digest(old)):
         raise InvalidRequest("the change of a collection does not fit its stored page; nothing was changed")
     parts.append(old[copied:])
-    return b"".join(parts)
+    # Joining would copy a new page once more.
+    return b"".join(parts) if old or len(parts) != 3 else parts[1]
 
 
-def common_prefix_bytes(one: bytes, other: bytes) -> int:
-    """Returns the length of the longest byte string with which both `one` and `other` begin."""
-    lo, hi = 0, min(len(one), len(other))
+def common_prefix_bytes(one: bytes, other: bytes, lo: int = 0) -> int:
+    """Returns the length of the longest byte string with which both begin. The first `lo` bytes count as equal."""
+    hi = min(len(one), len(other))
     while lo < hi:
-        middle = (lo + hi + 1) >> 1
+        middle = min((lo + hi + 1) >> 1, lo + _COMPARED_BYTES_MAX)
         if one[lo:middle] == other[lo:middle]:
             lo = middle
         else:
@@ -74,7 +77,7 @@ def _common_suffix_bytes(one: bytes, other: bytes, most: int) -> int:
     """Returns the length of the longest byte string, of at most `most` bytes, with which both `one` and `other` end."""
     lo, hi = 0, most
     while lo < hi:
-        middle = (lo + hi + 1) >> 1
+        middle = min((lo + hi + 1) >> 1, lo + _COMPARED_BYTES_MAX)
         if one[len(one) - middle : len(one) - lo] == other[len(other) - middle : len(other) - lo]:
             lo = middle
         else:

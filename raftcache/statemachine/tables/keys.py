@@ -64,7 +64,6 @@ from raftcache.statemachine.model.layout import (
     lease_of,
     long_key_of,
     namespace_of,
-    seal,
     seal_large,
     slot_of_record,
 )
@@ -585,9 +584,8 @@ class KeyTable:
             flags, after_head, key = flags | LONG_KEY, after_head + encode_long_key(key), stored_key(key)
         record_key = data_prefix(namespace) + key
         flags |= COLLECTION if is_root else 0
-        record = seal(
-            record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
-        )
+        head = _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version)
+        record = seal_large(record_key, head=head + after_head, value=value)
         self._replace(
             ChangeKind.PUT,
             namespace,
@@ -652,7 +650,7 @@ class KeyTable:
         if flags & LONG_KEY:
             after_head += encode_long_key(entry.key)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
-        record = seal(record_key, head + after_head + (entry.root or entry.value))
+        record = seal_large(record_key, head=head + after_head, value=entry.root or entry.value)
         self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:

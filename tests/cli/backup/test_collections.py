@@ -109,5 +109,5 @@ def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
     requests: list[Any] = []
     serve_admin_calls(new, monkeypatch, requests.append)
     said = run("backup", "restore", str(tmp_path)).stderr
-    assert ("a value of 5000 bytes" in said, "--set limits.value_bytes_max=1MiB" in said) == (True, True), said
+    assert ("a value of 5000 bytes" in said, "limits.value_bytes_max" in said) == (True, True), said
     assert [b"z"] == [key.key for each in requests if each.DESCRIPTOR.name == "RestoreKeysRequest" for key in each.keys]

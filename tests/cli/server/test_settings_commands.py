@@ -44,7 +44,7 @@ def test_settings_are_shown_as_a_node_reads_them(run: Run, monkeypatch: pytest.M
     """The settings from all sources can be shown in full, as the defaults, or as the difference."""
     monkeypatch.setenv("RAFTCACHE_RAFT__TICK_MS", "50ms")
     shown = tomllib.loads(run("config", "show").stdout)
-    assert ("50ms", "1MiB") == (shown["raft"]["tick_ms"], shown["limits"]["value_bytes_max"])
+    assert ("50ms", "16MiB") == (shown["raft"]["tick_ms"], shown["limits"]["value_bytes_max"])
     assert "100ms" == tomllib.loads(run("config", "show", "--default").stdout)["raft"]["tick_ms"]
     assert {"raft": {"tick_ms": "50ms"}} == tomllib.loads(run("config", "show", "--diff").stdout)
     document = json.loads(run("config", "show", "--diff", "-o", "json").stdout)

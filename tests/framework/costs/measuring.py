@@ -13,6 +13,8 @@ from tests.framework.processes.cluster import Cluster, Node, wait_until
 
 MEMORY_BYTES = 512 << 20
 """The node's `limits.memory_bytes_max`."""
+VALUE_BYTES = 1 << 20
+"""The node's `limits.value_bytes_max`. The loads need many values of the largest size."""
 SHARDS = 2
 SAMPLE_SECONDS = 0.005
 BUG_EVENTS = ("request_failed", "replies_lost", "replica_stopped")
@@ -37,7 +39,11 @@ class Cost:
 def metered_cluster(root: Path, *, counts_calls: bool, settings: dict[str, object] | None = None) -> Iterator[Cluster]:
     """Runs a cluster of one metered node, limited to `MEMORY_BYTES`, for use with `cost_of`."""
     cluster = Cluster(
-        root, nodes=1, shards=SHARDS, settings={"limits.memory_bytes_max": f"{MEMORY_BYTES}B"} | (settings or {})
+        root,
+        nodes=1,
+        shards=SHARDS,
+        settings={"limits.memory_bytes_max": f"{MEMORY_BYTES}B", "limits.value_bytes_max": f"{VALUE_BYTES}B"}
+        | (settings or {}),
     )
     cluster.nodes[0].module = (
         "tests.framework.costs.counted_node" if counts_calls else "tests.framework.costs.metered_node"

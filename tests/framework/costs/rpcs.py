@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -22,18 +22,20 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2
-from raftcache.config.settings import LimitsSection
+from raftcache.config.settings import Config
 from raftcache.gateway.grpc.admin import service as admin_service
 from raftcache.gateway.grpc.server.parsing import FIELDS_MAX
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD
 from raftcache.server.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX
+from raftcache.server.settings import fit_to_memory
 from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.tables.changes import DATA_BYTES_MAX
 from raftcache.v1 import cache_pb2, kv_pb2, watch_pb2
+from tests.framework.costs.measuring import MEMORY_BYTES, VALUE_BYTES
 from tests.framework.processes.cluster import Node
 
-LIMITS = LimitsSection()
+LIMITS = replace(fit_to_memory(Config(), MEMORY_BYTES).limits, value_bytes_max=VALUE_BYTES)
 TIMEOUT_SECONDS = 120
 ANY_REPLY = ((REPLY_BYTES_FIELD.decode(), str(1 << 30)),)
 """Call metadata that allows responses of any size."""

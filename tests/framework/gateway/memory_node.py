@@ -51,7 +51,9 @@ class MemoryNode:
     def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: LimitsSection | None = None) -> None:
         self.namespaces = initial_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
-        self.limits = limits or LimitsSection()
+        self.limits = limits or LimitsSection(
+            value_bytes_max=1 << 20, transaction_bytes_max=4 << 20, batch_bytes_max=4 << 20
+        )
         self.owners = {ShardId(number): pair for number, pair in enumerate(divide_slots(shards), 1)}
         """The range of slots of each shard in the node's shard map."""
         self.machines = {shard: self._new_machine(shard, (pair,)) for shard, pair in self.owners.items()}

@@ -38,7 +38,12 @@ from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, Recor
 REDIS_RPCS = {name: rpc for name, rpc in (vars(rpcs) | vars(messages)).items() if isinstance(rpc, Rpc)}
 Words = str | Sequence[bytes]
 LONG_DEADLINE = RedisSection(deadline_ms=20_000)
-LIMITS = LimitsSection(step_records=int(os.environ.get("REDIS_TEST_STEP_RECORDS", LimitsSection().step_records)))
+LIMITS = LimitsSection(
+    value_bytes_max=1 << 20,
+    transaction_bytes_max=4 << 20,
+    step_records=int(os.environ.get("REDIS_TEST_STEP_RECORDS", LimitsSection().step_records)),
+)
+"""Values are smaller than by default, so that exceeding their limit is cheap."""
 DEFAULT_KIND = os.environ.get("REDIS_TEST_KIND", "pinned")
 BOTH_KINDS = pytest.mark.parametrize("kind", ["pinned", "sharded"])
 

@@ -45,7 +45,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Both]:
     if not shutil.which("redis-server"):
         pytest.skip("NOT IMPORTED FROM REDIS: redis-server is not installed")
     theirs, ours = free_port(), free_port()
-    settings = {"listen.redis": f"127.0.0.1:{ours}", "redis.deadline_ms": 120_000}
+    settings = {"listen.redis": f"127.0.0.1:{ours}", "redis.deadline_ms": 120_000, "limits.value_bytes_max": "1MiB"}
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(theirs), "--save", "", "--requirepass", "p@ss"]
     url = f"redis://127.0.0.1:{theirs}/2"
     with (

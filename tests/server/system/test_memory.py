@@ -110,6 +110,20 @@ def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
     check(fit_to_memory(load(flags={"limits.batch_reply_bytes_max": "64MiB"}), 256 * MIB))
 
 
+@pytest.mark.parametrize(("memory_mib", "value_mib"), [(256, 4), (500, 7), (1024, 16), (1900, 16)])
+def test_values_shrink_only_below_one_gibibyte(memory_mib: int, value_mib: int) -> None:
+    """Requests shrink with them, but frames do not, so that a small node can follow a large one."""
+    limits = fit_to_memory(Config(), memory_mib * MIB).limits
+    assert (value_mib * MIB, (value_mib + 1) * MIB) == (limits.value_bytes_max, limits.batch_bytes_max)
+    assert Config().limits.frame_bytes_max == limits.frame_bytes_max
+
+
+def test_memory_for_requests_holds_two_of_the_largest_responses() -> None:
+    """The operator who allows larger responses changes only that setting."""
+    config = load(flags={"limits.batch_reply_bytes_max": "1GiB"})
+    assert 2 * GIB == fit_to_memory(config, 8 * GIB).limits.in_flight_bytes_max
+
+
 @pytest.mark.parametrize(
     ("limit_mib", "cost_ms", "seconds"),
     [(300, 0, [10, 20, 30, 40]), (300, 20, [10, 30]), (300, 30, [10]), (150, 30, [10, 40])],

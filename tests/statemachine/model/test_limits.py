@@ -190,7 +190,7 @@ def test_invalid_stamps_are_refused(stamp: SessionStamp) -> None:
         ("key_bytes_max", 65536),
         ("value_bytes_max", 16 << 20),
         ("transaction_operations_max", 1024),
-        ("transaction_bytes_max", 32 << 20),
+        ("transaction_bytes_max", 17 << 20),
         ("scan_entries_max", 1 << 20),
         ("scan_bytes_max", 64 << 20),
         ("session_window", 65_536),

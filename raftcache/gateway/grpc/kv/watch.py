@@ -41,8 +41,8 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 sent while the next is built.
 """
 FRAGMENT_BYTES: Final = 1 << 20
-"""The response size at which the remaining events of a revision go into another response. Even if its last event
-carries an old and a new value of 1 MiB each, a response fits gRPC's default limit of 4 MiB.
+"""The response size at which the remaining events of a revision go into another response. If its last event
+carries an old and a new value of up to 1 MiB each, a response fits gRPC's default limit of 4 MiB.
 """
 
 _EVENT_KINDS: Final = {

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from raftcache.net.http2.stream import Http2Stream
 
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
-"""The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
+"""The time within which a unary request must arrive completely. 16 MiB in a minute are two megabits per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
 """How long the server waits for the rest of a refused call's request before it sends the error. Most clients finish
 sooner.

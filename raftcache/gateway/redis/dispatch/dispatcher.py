@@ -200,7 +200,6 @@ class Dispatcher(SenderContext):
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
         """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
-        bytes_max = self._gateway.limits.value_bytes_max
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
             put = slot_request.sender.groupable_put(slot_request)
@@ -208,10 +207,10 @@ class Dispatcher(SenderContext):
                 self._send_group(group)
                 group = None
                 self._send_attempt(slot_request, slot_request.sender)
-            elif group is None or not group.maybe_add(slot_request, put, bytes_max):
+            elif group is None or not group.maybe_add(slot_request, put):
                 self._send_group(group)
                 group = GroupedPuts()
-                group.maybe_add(slot_request, put, bytes_max)
+                group.maybe_add(slot_request, put)
         self._send_group(group)
 
     def _send_group(self, group: GroupedPuts | None) -> None:

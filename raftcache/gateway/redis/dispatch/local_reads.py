@@ -9,6 +9,7 @@ Rules of this file:
 - The leader may respond in this replica's place, so `ReplicaReader` checks that the read index is applied here.
 - Each part of a merged request sees one state. If only the first parts can be served, the others return to their queue,
   and keep the read index.
+- A read waits while its client is far behind with reading replies, so that a pipeline may ask for many large values.
 - Without a replica that keeps up, a read goes to the leader as a write does, by its request's `Sender`.
 """
 
@@ -35,6 +36,8 @@ from raftcache.time_budget import WorkBudget
 
 STEPS_MAX: Final = 64
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
+BACKED_UP_POLL_SECONDS: Final = 0.02
+"""How often a read checks whether its client has caught up."""
 
 
 class _NeedsExecutor(Exception):
@@ -118,9 +121,13 @@ class LocalReads:
         if not self._ready:
             return
         self._budget.restart()
+        unsent_bytes_max = self._env.gateway.limits.in_flight_bytes_max // 8
         while self._ready and not self._budget.spent():
             read, read_index, restarts = self._ready.popleft()
-            self._serve(read, read_index, restarts)
+            if read.client.connection.buffered_bytes() > unsent_bytes_max:
+                self._env.loop.call_later(BACKED_UP_POLL_SECONDS, partial(self._make_ready, read, read_index, restarts))
+            else:
+                self._serve(read, read_index, restarts)
         self._drop_reader()
         if self._ready:
             self._env.loop.call_soon(self._env.schedule)

@@ -47,6 +47,9 @@ from raftcache.statemachine.operations import (
     result_bytes,
 )
 
+GROUP_BYTES_MAX: Final = 1 << 20
+"""The most bytes of `GroupedPuts`, which fill a log entry by default."""
+
 
 class FastPathSender(Sender):
     """Sends one command as the operation that `SlotRequest.fast_path` builds."""
@@ -151,10 +154,10 @@ class GroupedPuts(_PutManySender):
         self.requests: list[SlotRequest] = []
         self._size = 0
 
-    def maybe_add(self, request: SlotRequest, put: Put, bytes_max: int) -> bool:
+    def maybe_add(self, request: SlotRequest, put: Put) -> bool:
         """Adds `request` with its `put` if it fits the group, and returns whether it did. The first always fits."""
         if self.requests and (
-            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > bytes_max
+            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > GROUP_BYTES_MAX
         ):
             return False
         if not self._maybe_append(put):

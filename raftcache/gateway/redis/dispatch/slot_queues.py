@@ -25,7 +25,7 @@ from raftcache.ids import Slot
 
 IN_FLIGHT_MAX: Final = 128
 """The maximum number of commands, and of slot requests, that one connection has in flight, apart from light ones
-(`LIGHT_BYTES_MAX`). With replies of 1 MiB each, they take half of the default `limits.in_flight_bytes_max`.
+(`LIGHT_BYTES_MAX`).
 """
 MERGED_BYTES_MAX: Final = 1 << 20
 """The most memory of the commands that are merged into one request."""

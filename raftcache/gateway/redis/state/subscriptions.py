@@ -55,8 +55,8 @@ DELIVERY_BYTES: Final = 1024
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
     """Encodes a pub/sub message or confirmation: as a push in RESP3, and as an array in RESP2."""
-    data = encode(parts, protocol)
-    return b">" + data[1:] if protocol == 3 else data
+    head = b"%b%d\r\n" % (b">" if protocol == 3 else b"*", len(parts))
+    return b"".join([head, *[encode(part, protocol) for part in parts]])
 
 
 class PubSub:

@@ -331,3 +331,15 @@ def test_a_tracking_client_gets_the_ttl_of_its_own_key() -> None:
     reader.call("GET k")
     other.send("LLEN l")
     assert (b"old", [2], []) == (reader.call("HGET h f"), other.replies(1), reader.take(12))
+
+
+@BOTH_KINDS
+def test_reads_wait_while_their_client_is_far_behind_with_reading(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the replies of a pipeline of large values would pile up until the node closes the connection."""
+    servers, follower, wire = at_follower(kind=kind)
+    with monkeypatch.context() as patch:
+        patch.setattr(wire, "get_write_buffer_size", lambda: servers.limits.in_flight_bytes_max // 4)
+        wire.received.clear()
+        wire.send("GET k", "HGET h f")
+        assert (b"v", b"") == (servers.connect(follower).call("GET k"), wire.received)
+    assert [b"v", b"old"] == wire.replies(2)
