@@ -20,6 +20,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.limits import CEILINGS, LOOKUP_KEY_BYTES_MAX, describe_key
 from raftcache.statemachine.model.restore_revisions import session_number_min
+from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -52,7 +53,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
     value_bytes,
 )
-from raftcache.statemachine.scan import scan
+from raftcache.statemachine.scan import make_plain, scan
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import (
     ShardPhase,
@@ -196,7 +197,10 @@ class OperationExecutor:
             if type(operation) is Get:
                 entry = self._keys.get(key, namespace)
                 if entry is not None and entry.root and not operation.any_type:
-                    return Failure(WrongType.reason, wrong_type_error(entry).message)
+                    if entry.value_type is ValueType.BITMAP:
+                        make_plain(self._keys, entry, namespace, with_value=True)
+                    if entry.root:
+                        return Failure(WrongType.reason, wrong_type_error(entry).message)
                 if self._keys.eviction_policies and entry is not None:
                     self._keys.count_use(entry, namespace, in_log=False)
                 return GetResult(self._keys.revision, entry)

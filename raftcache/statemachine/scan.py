@@ -6,16 +6,28 @@ long keys that lie outside the range although they begin like one of its bounds.
 """
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import NotCached
+from raftcache.errors import InvalidRequest, NotCached
+from raftcache.statemachine.collections.bitmap import Bitmap, value_of_root
+from raftcache.statemachine.collections.collection import decode_collection
+from raftcache.statemachine.collections.pager import PageSource
 from raftcache.statemachine.indexes.memtable import require_cached
+from raftcache.statemachine.model.collection_records import (
+    PAGES,
+    id_of_root,
+    last_page_number_of,
+    page_prefix,
+    page_record_key,
+)
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     data_prefix,
     decode_record,
 )
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
-from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable, record_keys_of
 
 SKIPPED_KEYS_MAX = 2048
 """A page of a scan ends after skipping this many keys, which takes a few milliseconds.
@@ -63,7 +75,7 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
             if entry is None:
                 skipped += 1
             elif not operation.count_only:
-                size += len(entry.key) if operation.keys_only else len(entry.key) + len(entry.value)
+                size += len(entry.key) if operation.keys_only else len(entry.key) + _value_bytes(entry)
         skipped_enough = skipped > SKIPPED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or skipped_enough:
             require_cached(is_cached)
@@ -77,7 +89,37 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
             continue
         if operation.keys_only:
             entry.value = b""
+        if entry.value_type is ValueType.BITMAP:
+            make_plain(keys, entry, operation.namespace, with_value=not operation.keys_only)
         entries.append(entry)
     require_cached(is_cached)
     keys.fingerprints.check_range(begin, end, visited)
     return ScanResult(keys.revision, entries, count)
+
+
+def _value_bytes(entry: KeyEntry) -> int:
+    if entry.value_type is ValueType.BITMAP:
+        return Bitmap(decode_collection(entry.root, PageSource(), 0)).length
+    return len(entry.value)
+
+
+def make_plain(keys: KeyTable, entry: KeyEntry, namespace: int, *, with_value: bool) -> None:
+    """Turns the `entry` of a bitmap into that of a plain value, unless a page was lost. Raises: as `scan` does."""
+    if with_value:
+        prefix = page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
+        if keys.records.is_cold():
+            numbers = range(1, last_page_number_of(entry.root) + 1)
+            keys.records.require(record_keys_of([page_record_key(prefix, number) for number in numbers], PAGES))
+
+        def read_page(number: int) -> bytes:
+            page = keys.stored(page_record_key(prefix, number), PAGES)
+            if page is None:
+                raise InvalidRequest("a page of the bitmap was lost when its shard was recovered")
+            return page.value
+
+        try:
+            entry.value = value_of_root(entry.root, read_page)
+        except InvalidRequest:
+            return
+        keys.work_bytes += len(entry.value)
+    entry.value_type, entry.root = ValueType.STRING, b""

@@ -102,6 +102,8 @@ class _ValueTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ValueType.V
     """A Redis sorted set."""
     VALUE_TYPE_STREAM: _ValueType.ValueType  # 5
     """A Redis stream."""
+    VALUE_TYPE_BITMAP: _ValueType.ValueType  # 6
+    """A long string that a Redis client has changed in place. `Get` and `Scan` return it as a plain value."""
 
 class ValueType(_ValueType, metaclass=_ValueTypeEnumTypeWrapper):
     """What a key holds. The elements of a collection, such as a hash, can be read and changed only by Redis clients."""
@@ -118,6 +120,8 @@ VALUE_TYPE_ZSET: ValueType.ValueType  # 4
 """A Redis sorted set."""
 VALUE_TYPE_STREAM: ValueType.ValueType  # 5
 """A Redis stream."""
+VALUE_TYPE_BITMAP: ValueType.ValueType  # 6
+"""A long string that a Redis client has changed in place. `Get` and `Scan` return it as a plain value."""
 Global___ValueType: _TypeAlias = ValueType  # noqa: Y015
 
 @_typing.final

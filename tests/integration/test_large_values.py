@@ -98,6 +98,7 @@ def test_they_survive_a_split_a_backup_and_an_export(cluster: Cluster, redis: li
     """The backup is restored into a new cluster, from which the keys return by an export."""
     redis[0].set("string", LARGE)
     redis[0].hset("hash", "field", OTHER)
+    redis[0].setrange("bitmap", len(LARGE) - 50_000, LARGE[:50_000])
     for shard in cluster.info().shards[1:]:
         cli(cluster, "shard", "split", shard.shard, "--wait")
     cli(cluster, "backup", "save", tmp_path / "backups")
@@ -107,3 +108,4 @@ def test_they_survive_a_split_a_backup_and_an_export(cluster: Cluster, redis: li
     redis[0].flushall()
     cli(cluster, "import", tmp_path / "keys", "--namespace", "redis-0")
     assert [True, True] == [LARGE == redis[1].get("string"), OTHER == redis[2].hget("hash", "field")]
+    assert hash(LARGE[:50_000].rjust(len(LARGE), b"\0")) == hash(redis[0].get("bitmap"))

@@ -17,6 +17,8 @@
 //
 // Optional metadata:
 //
+// - `idempotency-key`: a new random text, such as a UUID. A unary write with it is applied once, however often and to whichever
+//   node it is sent within two minutes. Never retry a write without it or a `SessionStamp`. See docs/using/idempotency-keys.md.
 // - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
 //   call with IDENTITY_MISMATCH, so your writes never reach a cluster that has taken over an address.
 // - `raftcache-reply-bytes-max`: the largest response that your client accepts, in bytes. By default, responses to scans,

@@ -130,7 +130,7 @@ export type Entry = {
   ttlMs: number;
   slidingTtlMs: number;
   /** It is "unspecified" for a plain value. Only Redis clients can read the others. */
-  type: "unspecified" | "hash" | "set" | "list" | "zset" | "stream";
+  type: "unspecified" | "hash" | "set" | "list" | "zset" | "stream" | "bitmap";
 };
 /** Revisions of different shards do not compare. */
 export type Header = { shard: number; revision: bigint };

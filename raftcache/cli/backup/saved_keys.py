@@ -13,6 +13,7 @@ from typing import IO
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.parts import CollectionPart, StreamCounters, batch_elements
 from raftcache.errors import Corruption
+from raftcache.statemachine.collections.bitmap import value_of_root
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.collections.pager import ReadOnlyPages
@@ -65,8 +66,13 @@ def read_namespace(
         at_ms = shard.head.wall_clock_expiry(entry.expiry_ms) or None
         if not entry.root:
             return RestorableKey(entry.key, entry.value, at_ms, entry.sliding_ms)
-        parts = _parts_of(entry, lambda number: pages.get(page_record_key(prefix_of(entry), number)))
-        return RestorableKey(entry.key, parts, at_ms, entry.sliding_ms)
+
+        def read_page(number: int) -> bytes:
+            return pages.get(page_record_key(prefix_of(entry), number))
+
+        is_bitmap = entry.value_type is ValueType.BITMAP
+        content = value_of_root(entry.root, read_page) if is_bitmap else _parts_of(entry, read_page)
+        return RestorableKey(entry.key, content, at_ms, entry.sliding_ms)
 
     with TemporaryFile() as file:
         roots, pages, prefixes = _FileBackedDict(file), _FileBackedDict(file), set()

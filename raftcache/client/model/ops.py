@@ -14,7 +14,7 @@ may be used many times.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar, overload
+from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar, get_args, overload
 
 from google.protobuf.message import Message
 
@@ -571,7 +571,7 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
     return copy
 
 
-_ENTRY_TYPES: Final[dict[int, EntryType]] = {0: "string", 1: "hash", 2: "set", 3: "list", 4: "zset", 5: "stream"}
+_ENTRY_TYPES: Final[dict[int, EntryType]] = dict(enumerate(get_args(EntryType)))
 """The name of each protobuf `ValueType`, by its number."""
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
     V_co = TypeVar("V_co")  # a default needs Python 3.13; only type checkers read it
 
-EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream", "unknown"]
+EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream", "bitmap", "unknown"]
 """What a key holds, in the words of Redis' TYPE."""
 
 

@@ -1,10 +1,11 @@
-"""The data structures of collections: hashes, sets, lists, sorted sets and streams.
+"""The data structures of collections: hashes, sets, lists, sorted sets, streams and bitmaps.
 
-Only a shard's leader uses them. It decodes the pages that a command needs, changes them in memory, and proposes the
+Only a shard's leader changes them. It decodes the pages that a command needs, changes them in memory, and proposes the
 changed bytes as a `PutCollection`. Replicas store those bytes without understanding them, so the rules by which trees
 split and merge are no part of the log's format. `docs/how-it-works/collections.md` explains the design.
 
 - `elements`: reads the elements of a collection of any type.
+- `bitmap`: a long string, as chunks in one tree.
 - `element_list`: a list in one tree.
 - `set_algebra`: the intersection, difference and union of sets.
 - `sorted_set`: members in the order of their scores, in two trees.

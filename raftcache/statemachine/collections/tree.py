@@ -308,7 +308,9 @@ class CountedTree:
         old = position.leaf.values[position.at]
         if old != value:
             _item_bytes(position.leaf.keys[position.at], value)
-            self._pager.source.count_added_bytes(len(value))
+            # An item that is alone in its page enters the log once, however often it is overwritten.
+            is_counted = position.leaf.owner is self._pager.owner and len(position.leaf.keys) == 1
+            self._pager.source.count_added_bytes(max(0, len(value) - len(old)) if is_counted else len(value))
             branches, leaf = self._own_path(position, 0)
             leaf.values[position.at] = value
             leaf.size += len(value) - len(old)

@@ -24,8 +24,7 @@ TEXT_BYTES_MAX: Final = 8192
 class ValueType(IntEnum):
     """What a key holds: a plain value (a string, in Redis' words), or one of the collections of Redis.
 
-    The numbers are part of the formats of records and backups. The names, in lower case, are the replies of Redis'
-    TYPE.
+    The numbers are part of the formats of records and backups.
     """
 
     STRING = 0
@@ -34,10 +33,14 @@ class ValueType(IntEnum):
     LIST = 3
     ZSET = 4
     STREAM = 5
+    BITMAP = 6
+    """A long string that is stored as a collection, because a command has changed it in place."""
 
 
 VALUE_TYPES: Final = list(ValueType)
 """Each `ValueType` at the index of its number."""
+TYPE_NAMES: Final = [b"string", b"hash", b"set", b"list", b"zset", b"stream", b"string"]
+"""The reply of Redis' TYPE for each `ValueType`."""
 
 
 @dataclass(slots=True)

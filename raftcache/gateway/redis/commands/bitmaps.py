@@ -1,8 +1,6 @@
 """The commands that treat a string as an array of bits: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP and BITFIELD.
 
 Bit 0 is the highest bit of the first byte. Bits beyond the end of a value read as 0.
-
-Caveat: a bitmap is an ordinary value. So `limits.value_bytes_max` bounds it, and a change of one bit writes all of it.
 """
 
 import operator
@@ -12,9 +10,10 @@ from functools import reduce
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.commands.strings import StringParts
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand
-from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
+from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
     KEY,
@@ -27,15 +26,14 @@ from raftcache.gateway.redis.execution.syntax import (
     several,
 )
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
+from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX
 
 OFFSET_MAX: Final = (1 << 32) - 1
 """The highest bit offset that Redis accepts, which is the last bit of 512 MiB."""
-PIECE_BITS: Final = 8 << 16
-"""The most bits that BITCOUNT and BITPOS convert to one integer."""
-OPERAND_BYTES_MAX: Final = 16 << 20
-"""The most bytes of operands that one BITOP combines, which takes about 50 ms. If twice `limits.value_bytes_max` is
-more, that is the limit instead.
-"""
+PIECE_BYTES: Final = 4 * CHUNK_BYTES_MAX
+"""The most bytes that are converted to one integer. They fit into the CPU's cache."""
+FIELD_COST_BYTES: Final = 2048
+"""The bytes of a value whose processing takes as long as one subcommand of BITFIELD."""
 
 _BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _BAD_BIT: Final = "ERR bit is not an integer or out of range"
@@ -48,17 +46,18 @@ _UNIT_BITS: Final = {b"BIT": 1, b"BYTE": 8}
 _BINARY_OPERATORS: Final = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
-def _read_bits(value: bytes | bytearray, offset: int, width: int) -> int:
-    """Returns the `width` bits of `value` from bit `offset` on, as an unsigned number."""
+def _read_bits(string: StringParts, offset: int, width: int) -> int:
+    """Returns the `width` bits of `string` from bit `offset` on, as an unsigned number."""
     lo, hi = offset // 8, (offset + width + 7) // 8
-    return int.from_bytes(value[lo:hi].ljust(hi - lo, b"\0")) >> (8 * hi - offset - width) & ((1 << width) - 1)
+    number = int.from_bytes(string.read(lo, hi).ljust(hi - lo, b"\0"))
+    return number >> (8 * hi - offset - width) & ((1 << width) - 1) if (offset | width) & 7 else number
 
 
-def _write_bits(value: bytearray, offset: int, width: int, number: int) -> None:
-    """Stores the lowest `width` bits of `number` in `value`, which must be long enough, from bit `offset` on."""
+def _flip_bits(string: StringParts, offset: int, width: int, mask: int) -> None:
+    """Inverts those of the `width` bits from bit `offset` on that are set in `mask`."""
     lo, hi = offset // 8, (offset + width + 7) // 8
-    shift, mask = 8 * hi - offset - width, (1 << width) - 1
-    value[lo:hi] = (int.from_bytes(value[lo:hi]) & ~(mask << shift) | (number & mask) << shift).to_bytes(hi - lo)
+    flipped = _read_bits(string, 8 * lo, 8 * (hi - lo)) ^ mask << (8 * hi - offset - width)
+    string.write(lo, flipped.to_bytes(hi - lo))
 
 
 def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
@@ -84,7 +83,7 @@ def _check_size(bits: int, limits: LimitsSection) -> None:
 
 def _getbit(view: SlotView, key: bytes, offset: int) -> object:
     """Runs GETBIT, which returns the bit at an offset."""
-    return _read_bits(view.value(key, counted=True) or b"", offset, 1)
+    return _read_bits(StringParts(view, view.look_up(key)), offset, 1)
 
 
 def _check_setbit(limits: LimitsSection, key: bytes, offset: int, bit: int) -> None:
@@ -105,11 +104,11 @@ def _read_unit(options: ArgumentReader) -> int:
     return parse_keyword(options.take(), _UNIT_BITS) if options.left() else 8
 
 
-def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
-    """Converts an inclusive range in units of `unit_bits` to the bit offsets `[lo, hi)`, clamped to `value`. Negative
+def _bit_range(string: StringParts, first: int, last: int, unit_bits: int) -> tuple[int, int]:
+    """Converts an inclusive range in units of `unit_bits` to the bit offsets `[lo, hi)`, within `string`. Negative
     positions count from the end. An empty range has `lo == hi`.
     """
-    size = 8 * len(value) // unit_bits
+    size = 8 * string.length() // unit_bits
     first, last = (max(0, size + at) if at < 0 else at for at in (first, last))
     lo = min(first, size)
     return lo * unit_bits, max(lo, min(last + 1, size)) * unit_bits
@@ -117,22 +116,21 @@ def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int
 
 def _bitcount(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs BITCOUNT, which returns the number of set bits in a value, or in a range of its bytes or bits."""
-    value = view.value(key, counted=True)
-    if value is None:
+    string = StringParts(view, view.look_up(key))
+    if not string.exists:
         return 0
     if options.left() not in (0, 2, 3):
         raise CommandError(SYNTAX_ERROR)
     first, last = (options.integer(), options.integer()) if options.left() else (0, -1)
     if last < first < 0:
         return 0
-    lo, hi = _bit_range(value, first, last, _read_unit(options))
-    view.meter.count_scan((hi - lo) // 8)
-    return sum([_read_bits(value, at, width).bit_count() for at, width in _pieces(lo, hi)])
+    lo, hi = _bit_range(string, first, last, _read_unit(options))
+    return sum([_read_bits(string, at, width).bit_count() for at, width in _pieces(lo, hi)])
 
 
 def _pieces(lo: int, hi: int) -> list[tuple[int, int]]:
-    """Cuts the bits `[lo, hi)` into pieces that fit into the CPU's cache, and returns the offset and width of each."""
-    return [(at, min(PIECE_BITS, hi - at)) for at in range(lo, hi, PIECE_BITS)]
+    """Cuts the bits `[lo, hi)` into pieces of `PIECE_BYTES`, and returns the offset and width of each."""
+    return [(at, min(8 * PIECE_BYTES, hi - at)) for at in range(lo, hi, 8 * PIECE_BYTES)]
 
 
 def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> object:
@@ -141,18 +139,17 @@ def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> ob
     """
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
-    value = view.value(key, counted=True)
-    if value is None:
+    string = StringParts(view, view.look_up(key))
+    if not string.exists:
         return -bit
     if options.left() > 3:
         raise CommandError(SYNTAX_ERROR)
     first = options.integer() if options.left() else 0
     has_end = options.left() > 0
     last, unit_bits = options.take() if has_end else b"-1", _read_unit(options)
-    lo, hi = _bit_range(value, first, parse_integer(last), unit_bits)
+    lo, hi = _bit_range(string, first, parse_integer(last), unit_bits)
     for at, width in _pieces(lo, hi):
-        view.meter.count_scan(width // 8)
-        if found := _read_bits(value, at, width) ^ (0 if bit else (1 << width) - 1):
+        if found := _read_bits(string, at, width) ^ (0 if bit else (1 << width) - 1):
             return at + width - found.bit_length()
     return -1 if bit or has_end or lo == hi else hi
 
@@ -165,24 +162,27 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
         raise CommandError(SYNTAX_ERROR)
     if operation == b"NOT" and len(sources) > 1:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
-    values = {key: view.value(key, counted=True) or b"" for key in sources}
-    size = max(map(len, values.values()))
+    strings = {key: StringParts(view, view.look_up(key)) for key in sources}
+    size = max([each.length() for each in strings.values()])
     if not size:
         view.delete(target)
         return 0
-    # Each value is used once, and the short ones first, so that the time is linear in the bytes that were read.
-    operands = sorted(
-        [values[key] for key, count in Counter(sources).items() if operation != b"XOR" or count % 2], key=len
-    )
-    total_bytes = sum(map(len, operands))
-    if total_bytes > (bytes_max := max(OPERAND_BYTES_MAX, 2 * view.limits.value_bytes_max)):
-        raise refusal(f"ERR BITOP may combine at most {bytes_max} bytes: use fewer keys at a time")
-    view.meter.count_scan(total_bytes)
-    numbers = (int.from_bytes(each, "little") for each in operands or [b""])
-    result = (
-        next(numbers) ^ ((1 << 8 * size) - 1) if operation == b"NOT" else reduce(_BINARY_OPERATORS[operation], numbers)
-    )
-    view.put(target, result.to_bytes(size, "little"), DEFAULT_EXPIRY)
+    # Each string is used once, and only up to its end, so that the time is linear in the bytes that are read.
+    operands = [strings[key] for key, count in Counter(sources).items() if operation != b"XOR" or count % 2]
+    result = StringParts(view, None)
+    result.write(size, b"")
+    for lo in range(0, size, PIECE_BYTES):
+        operands = sorted([each for each in operands if each.length() > lo], key=lambda each: each.length())
+        if not operands or (operation == b"AND" and len(operands) < len(strings)):
+            break
+        length = min(PIECE_BYTES, size - lo)
+        numbers = (int.from_bytes(each.read(lo, lo + length), "little") for each in operands)
+        if operation == b"NOT":
+            number = next(numbers) ^ ((1 << 8 * length) - 1)
+        else:
+            number = reduce(_BINARY_OPERATORS[operation], numbers)
+        result.write(lo, number.to_bytes(length, "little"))
+    result.save(target)
     return size
 
 
@@ -201,24 +201,21 @@ class _Field:
     overflow: bytes
     """What happens to a result that does not fit: `WRAP`, `SAT` or `FAIL`."""
 
-    def read(self, value: bytes | bytearray) -> int:
-        """Returns the integer that this field of `value` holds."""
-        return self._wrapped(_read_bits(value, self.offset, self.width))
-
-    def write(self, value: bytearray) -> int | None:
-        """Runs this SET or INCRBY on `value`. Returns the old integer for SET and the new one for INCRBY, or None if
-        an overflow has prevented the change.
+    def run(self, string: StringParts) -> tuple[int | None, int]:
+        """Returns the reply, and a mask of the field's bits that must be inverted. The reply is the old integer for GET
+        and SET, the new one for INCRBY, and None if an overflow prevents the change.
         """
-        old = self.read(value)
+        old = self._wrapped(_read_bits(string, self.offset, self.width))
+        if self.action == b"GET":
+            return old, 0
         # Redis reads the operand of an unsigned SET as 64 unsigned bits, so a negative one is too large.
         new = old + self.operand if self.action == b"INCRBY" else self.operand if self.signed else self.operand % 2**64
         wrapped = self._wrapped(new)
         if wrapped != new and self.overflow == b"FAIL":
-            return None
+            return None, 0
         lowest = self._lowest()
         new = min(max(new, lowest), lowest + (1 << self.width) - 1) if self.overflow == b"SAT" else wrapped
-        _write_bits(value, self.offset, self.width, new)
-        return new if self.action == b"INCRBY" else old
+        return new if self.action == b"INCRBY" else old, (old ^ new) % (1 << self.width)
 
     def _lowest(self) -> int:
         """Returns the lowest integer that fits into this field."""
@@ -261,14 +258,20 @@ def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | 
     every field that is to be written, even if an overflow prevents the write.
     """
     size = (_written_bits(fields) + 7) // 8
-    old = view.value(key, counted=not size) or b""
-    if not size:
-        return [each.read(old) for each in fields]
-    view.meter.count_scan(len(old))
-    value = bytearray(old.ljust(size, b"\0"))
-    results = [each.read(value) if each.action == b"GET" else each.write(value) for each in fields]
-    if value != old:
-        view.put(key, bytes(value))
+    string = StringParts(view, view.get(key) if size else view.look_up(key))
+    is_changed = size > string.length()
+    if is_changed:
+        string.write(size, b"")
+    results = []
+    for each in fields:
+        view.meter.count_scan(FIELD_COST_BYTES)
+        result, mask = each.run(string)
+        results.append(result)
+        if mask:
+            _flip_bits(string, each.offset, each.width, mask)
+            is_changed = True
+    if is_changed:
+        string.save(key)
     return results
 
 

@@ -25,7 +25,7 @@ from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR,
 from raftcache.key_range import prefix_end
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
-from raftcache.statemachine.model.results import ListKeysResult, ValueType
+from raftcache.statemachine.model.results import TYPE_NAMES, ListKeysResult, ValueType
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned
 from raftcache.statemachine.operations import ListKeys, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
@@ -59,7 +59,7 @@ class ScanOptions:
 
     def wants(self, value_type: ValueType) -> bool:
         """Returns whether keys that hold `value_type` belong in the reply."""
-        return self.type_name is None or self.type_name == value_type.name.lower().encode()
+        return self.type_name is None or self.type_name == TYPE_NAMES[value_type]
 
 
 def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:

@@ -14,16 +14,10 @@ from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, Sl
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.statemachine.model.footprint import footprint
-from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.results import TYPE_NAMES
 
-_ENCODINGS: Final[dict[ValueType, bytes]] = {
-    ValueType.STRING: b"raw",
-    ValueType.HASH: b"hashtable",
-    ValueType.SET: b"hashtable",
-    ValueType.LIST: b"quicklist",
-    ValueType.ZSET: b"skiplist",
-    ValueType.STREAM: b"stream",
-}
+_ENCODINGS: Final = [b"raw", b"hashtable", b"hashtable", b"quicklist", b"skiplist", b"stream", b"raw"]
+"""The reply of OBJECT ENCODING for each `ValueType`."""
 
 
 def _delete(view: SlotView, keys: list[bytes]) -> object:
@@ -44,7 +38,7 @@ def _sum_replies(replies: list[bytes]) -> bytes:
 def _type(view: SlotView, key: bytes) -> object:
     """Runs TYPE. Returns the name of the key's type, such as `string` or `hash`, or `none` if the key is absent."""
     item = view.find(key, counted=True)
-    return "none" if item is None else item.value_type.name.lower()
+    return "none" if item is None else TYPE_NAMES[item.value_type].decode()
 
 
 def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, unit: TimeUnit) -> object:

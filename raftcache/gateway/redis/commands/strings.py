@@ -22,7 +22,7 @@ from raftcache.gateway.redis.commands.arguments import (
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
-from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
+from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
     KEY,
@@ -38,10 +38,61 @@ from raftcache.gateway.redis.execution.syntax import (
     parse_integer,
     wrong_arity,
 )
-from raftcache.gateway.redis.protocol.replies import OK, CommandError, array, keyword, refusal
+from raftcache.gateway.redis.protocol.replies import OK, WRONGTYPE, CommandError, array, keyword, refusal
+from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX, Bitmap, chunk_bytes_for
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
+from raftcache.statemachine.model.results import ValueType
 
 _READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
+
+
+class StringParts:
+    """The string under a key, for a command that reads or changes parts of it. A plain value that is changed becomes a
+    `Bitmap` if it is longer than one of its chunks. A command that has called `write` must call `save`.
+    """
+
+    def __init__(self, view: SlotView, item: ViewEntry | None) -> None:
+        """`item` is the key's entry, or None for an empty string. Raises: `CommandError` (WRONGTYPE)."""
+        self.exists = item is not None
+        self._view = view
+        self._expiry = DEFAULT_EXPIRY if item is None else item.expiry
+        self._plain = b"" if item is None else item.value
+        self._bitmap: Bitmap | None = None
+        if item is not None and item.collection is not None:
+            if item.value_type is not ValueType.BITMAP:
+                raise CommandError(WRONGTYPE)
+            self._bitmap = Bitmap(item.collection)
+
+    def length(self) -> int:
+        return len(self._plain) if self._bitmap is None else self._bitmap.length
+
+    def read(self, lo: int, hi: int) -> bytes:
+        """Returns those of the bytes `[lo, hi)` that the string has."""
+        hi = min(hi, self.length())
+        if hi <= lo:
+            return b""
+        self._view.meter.count_scan(hi - lo)
+        return self._plain[lo:hi] if self._bitmap is None else self._bitmap.read(lo, hi)
+
+    def write(self, offset: int, data: bytes) -> None:
+        """Is `Bitmap.write`. Raises: `InvalidRequest` if the string would exceed the limit."""
+        view, plain, end = self._view, self._plain, offset + len(data)
+        _check_length(view.limits, end)
+        view.meter.count_scan(len(data) + CHUNK_BYTES_MAX)
+        if self._bitmap is None and max(end, len(plain)) > chunk_bytes_for(view.limits.collection_page_bytes):
+            self._bitmap = Bitmap(view.new_collection(ValueType.BITMAP))
+            self._bitmap.write(0, plain)
+        if self._bitmap is None:
+            self._plain = plain[:offset].ljust(offset, b"\0") + data + plain[end:]
+        else:
+            self._bitmap.write(offset, data)
+
+    def save(self, key: bytes) -> None:
+        """Makes `key` hold the string. It gets the TTL of the entry that was read, or else the default one."""
+        if self._bitmap is None:
+            self._view.put(key, self._plain, self._expiry)
+        else:
+            self._view.save(key, self._bitmap.collection, b"set", self._expiry)
 
 
 def _get(view: SlotView, key: bytes) -> object:
@@ -103,9 +154,8 @@ def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
 
 
 def _mget(view: SlotView, keys: list[bytes]) -> object:
-    """Runs MGET on keys of one slot. A key that is absent or holds a collection gets nil."""
-    items = [view.look_up(key) for key in keys]
-    return [None if item is None or item.collection is not None else item.value for item in items]
+    """Runs MGET on keys of one slot. A key that is absent or holds no string gets nil."""
+    return [view.string_of(view.look_up(key)) for key in keys]
 
 
 def _join_values(replies: list[bytes]) -> bytes:
@@ -156,35 +206,39 @@ def _incrbyfloat(view: SlotView, key: bytes, delta: bytes) -> object:
 
 def _append(view: SlotView, key: bytes, suffix: bytes) -> object:
     """Runs APPEND, which appends to a key's value or creates the key, and returns the new length."""
-    value = (view.value(key) or b"") + suffix
-    view.put(key, value)
-    return len(value)
+    item = view.get(key)
+    string = StringParts(view, item)
+    length = string.length() + len(suffix)
+    if item is None or item.collection is None:
+        # As on the fast path, a plain value stays one.
+        view.put(key, string.read(0, length) + suffix)
+    else:
+        string.write(string.length(), suffix)
+        string.save(key)
+    return length
 
 
 def _strlen(view: SlotView, key: bytes) -> object:
     """Runs STRLEN. Returns the length of the key's value in bytes, or 0 if the key is absent."""
-    return len(view.value(key, counted=True) or b"")
+    return StringParts(view, view.look_up(key)).length()
 
 
 def _getrange(view: SlotView, key: bytes, first: int, last: int) -> object:
     """Runs GETRANGE or SUBSTR. The offsets are inclusive, and negative ones count from the end."""
-    value = view.value(key, counted=True) or b""
-    if last < first < 0:
-        return b""
-    lo, hi = [max(0, len(value) + at) if at < 0 else min(at, len(value)) for at in (first, last)]
-    # Compiled, a slice that ends before it begins raises `SystemError`.
-    return value[lo : hi + 1] if lo <= hi else b""
+    string = StringParts(view, view.look_up(key))
+    lo, hi = [max(0, string.length() + at) if at < 0 else min(at, string.length()) for at in (first, last)]
+    return b"" if last < first < 0 else string.read(lo, hi + 1)
 
 
 def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
     """Runs SETRANGE, which pads the value with zero bytes if necessary. Returns the new length."""
     if offset < 0:
         raise CommandError("ERR offset is out of range")
-    value = view.value(key) or b""
+    string = StringParts(view, view.get(key))
     if part:
-        value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
-        view.put(key, value)
-    return len(value)
+        string.write(offset, part)
+        string.save(key)
+    return string.length()
 
 
 def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
@@ -203,7 +257,12 @@ def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
 
 def _check_setrange(limits: LimitsSection, key: bytes, offset: int, part: bytes) -> None:
     """Raises `InvalidRequest` if SETRANGE would make the value longer than the limit."""
-    if part and offset >= 0 and offset + len(part) > limits.value_bytes_max:
+    if part and offset >= 0:
+        _check_length(limits, offset + len(part))
+
+
+def _check_length(limits: LimitsSection, length: int) -> None:
+    if length > limits.value_bytes_max:
         raise refusal(f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {limits.value_bytes_max})")
 
 

@@ -28,6 +28,7 @@ from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
+from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
@@ -360,14 +361,23 @@ class SlotView:
 
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
         """Returns the value of `key`, or None if the key is absent. With `counted`, it counts a keyspace hit or miss.
-        Raises: `CommandError` (WRONGTYPE) if the key holds a collection.
+        Raises: `CommandError` (WRONGTYPE) if the key holds no string.
         """
         item = self.look_up(key) if counted else self.get(key)
-        if item is None:
-            return None
-        if item.collection is not None:
+        value = self.string_of(item)
+        if value is None and item is not None:
             raise CommandError(WRONGTYPE)
-        return item.value
+        return value
+
+    def string_of(self, item: ViewEntry | None) -> bytes | None:
+        """Returns the whole string that `item` holds, or None if it is None or of another type."""
+        if item is None or item.collection is None:
+            return None if item is None else item.value
+        if item.value_type is not ValueType.BITMAP:
+            return None
+        bitmap = Bitmap(item.collection)
+        self.meter.count_read(bitmap.length)
+        return bitmap.read(0, bitmap.length)
 
     def collection(self, key: bytes, value_type: ValueType, *, counted: bool = False) -> Collection:
         """Returns the collection under `key`, or a new one if the key is absent. With `counted`, it counts a keyspace
@@ -391,14 +401,14 @@ class SlotView:
         return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
 
     def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
-        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream. `event` is
+        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream or a bitmap. `event` is
         the name of the keyspace event, such as `hset`. No other key may hold the collection when the command ends.
 
         Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
         default TTL.
         """
         item = self.find(key)
-        if not collection.length() and collection.value_type is not ValueType.STREAM:
+        if not collection.length() and collection.value_type not in (ValueType.STREAM, ValueType.BITMAP):
             self.delete(key)
             return
         if expiry is None:

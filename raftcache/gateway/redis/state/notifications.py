@@ -27,6 +27,7 @@ from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.collections.collection import events_of_root
 from raftcache.statemachine.model.collection_records import root_head_of
+from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
@@ -54,7 +55,7 @@ _TYPE_FLAGS: Final = "$hslzt"
 def _events_of(change: Change) -> list[tuple[str, bytes]]:
     """Returns the flag and name of a change's keyspace events. A collection has one for each kind of command."""
     entry = change.after() if root_head_of(change.new) else None
-    if entry is None:
+    if entry is None or entry.value_type is ValueType.BITMAP:
         return [_EVENTS[change.kind]]
     flag = _TYPE_FLAGS[entry.value_type]
     return [("g" if name.endswith(b"_to") else flag, name) for name in events_of_root(entry.root)]

@@ -16,6 +16,7 @@ from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import check_namespace
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
 from raftcache.statemachine.model.results import (
+    TYPE_NAMES,
     KeyCountResult,
     ListKeysResult,
     PickKeyResult,
@@ -141,7 +142,7 @@ class ListKeys(KeyspaceRead):
                 is_alive, is_cached = True, False  # Go on, to request the other leases too.
             if is_alive:
                 alive += 1
-                if self.type_name is None or self.type_name == entry.value_type.name.lower().encode():
+                if self.type_name is None or self.type_name == TYPE_NAMES[entry.value_type]:
                     page.keys.append(entry.key)
         require_cached(is_cached)
         return self.hi

@@ -2,12 +2,18 @@
 
 import random
 import socket
+from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.redis.commands.bitmaps import OPERAND_BYTES_MAX
-from tests.framework.gateway.redis_comparison import Comparison
-from tests.framework.gateway.redis_servers import RedisServers, script
+from raftcache.gateway.redis.commands import bitmaps
+from raftcache.ids import ShardId
+from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.operations import Get, Scan
+from tests.framework.gateway.redis_comparison import Comparison, check_pages_of
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers, script
 
 # K: a key; V: a value; O: an offset; B: a bit; P: a position; U: a unit; T, F, N and W: the parts of a BITFIELD.
 FORMS = (
@@ -31,6 +37,22 @@ CHOICES = {
     "N": [*map(str, [0, 1, -1, 7, -16, 127, 128, -129, 255, 2**32, 2**62, -(2**62), 2**63 - 1]), "x"],
     "W": ["WRAP", "SAT", "sat", "FAIL", "fail", "x"],
 }
+CHUNKED_FORMS = (
+    "SETBIT K O B,SETBIT K O B,SETRANGE K A V,SETRANGE K A V,APPEND K V,BITFIELD K INCRBY i64 O P GET u13 O,GETBIT K O,"
+    "STRLEN K,GETRANGE K P P,BITCOUNT K,BITCOUNT K P P U,BITPOS K B,BITPOS K B P P U,BITOP X K K K,BITOP X K K K K,"
+    "BITOP NOT K K,GET K,GET K,MGET K K,SET K V,SET K V GET,SET K V KEEPTTL,SETNX K V,GETSET K V,GETDEL K,GETEX K EX 9000,"
+    "PERSIST K,INCR K,PFCOUNT K,TYPE K,EXISTS K,RENAME K K,COPY K K REPLACE,RPUSH K 1,SORT K BY nosort GET k*"
+)
+CHUNKED_CHOICES = {
+    "K": ["k1", "k2", "k3"],
+    "V": ["", "x", "\0" * 40, "0123456789" * 2, "abcdefghi" * 20],
+    "O": [*map(str, [0, 7, 100, 140, 143, 144, 287, 288, 1000, 5000])],
+    "A": [*map(str, [0, 1, 17, 18, 35, 36, 100, 700])],
+    "P": [*map(str, [0, 1, 17, 18, 36, 145, 900, -1, -18, -19, -200])],
+    "B": ["0", "1", "1"],
+    "U": ["BIT", "BYTE"],
+    "X": ["AND", "OR", "XOR"],
+}
 
 
 @pytest.mark.parametrize("groups", [80, pytest.param(3_000, marks=pytest.mark.long)])
@@ -47,6 +69,19 @@ def test_replies_are_those_of_redis(redis: socket.socket, groups: int) -> None:
         [line for line in info.split() if line.startswith(b"keyspace_")] for info in both.replies("INFO stats")
     )
     assert expected == actual
+
+
+@pytest.mark.parametrize(("seed", "groups"), [(0, 40), pytest.param(1, 1_500, marks=pytest.mark.long)])
+def test_a_string_in_tiny_chunks_is_a_string_to_every_command(
+    redis: socket.socket, monkeypatch: pytest.MonkeyPatch, seed: int, groups: int
+) -> None:
+    """Random commands get the replies of Redis, which stores plain bytes, and no page is lost or leaked."""
+    monkeypatch.setattr(bitmaps, "PIECE_BYTES", 50)
+    both = Comparison(redis, RedisServers(1, kind="pinned", limits=replace(LIMITS, collection_page_bytes=1)))
+    both.check_random(CHUNKED_FORMS.split(","), CHUNKED_CHOICES, seed=seed, groups=groups)
+    both.check("SETRANGE long 99 x", "SCAN 0 MATCH long COUNT 1000 TYPE string", "OBJECT ENCODING long")
+    both.check(script("redis.call('setbit', 'long', 9, 1) return {redis.call('get', 'long')}", "long"))
+    assert check_pages_of(both.wire.servers)
 
 
 def test_large_bitmaps_are_read_in_pieces(redis: socket.socket) -> None:
@@ -70,11 +105,41 @@ def test_a_bitmap_is_bounded_like_any_value() -> None:
 
 
 @pytest.mark.slow
-def test_bitop_is_bounded_by_its_distinct_operands() -> None:
-    """A key that is named many times counts once."""
-    servers = RedisServers(1)
-    wire, keys = servers.connect(servers.nodes[1]), [f"{{k}}{each}" for each in range(1 + (OPERAND_BYTES_MAX >> 20))]
-    for key in keys:
-        wire.call(f"SETBIT {key} {(8 << 20) - 1} 1")
-    assert "BITOP may combine at most" in wire.call(f"BITOP OR k {' '.join(keys)}")
+def test_bitop_combines_any_number_of_long_bitmaps() -> None:
+    """A key that is named many times is read once."""
+    wire, keys = RedisServers().connect(), [f"{{k}}{each}" for each in range(20)]
+    wire.pipeline(*[f"SETBIT {key} {(8 << 20) - 1 - at} 1" for at, key in enumerate(keys)])
+    assert [1 << 20, 20] == wire.pipeline(f"BITOP OR k {' '.join(keys)}", "BITCOUNT k")
     assert [1 << 20, 1] == wire.pipeline("BITOP XOR k" + " {k}0" * 5001, "BITCOUNT k")
+
+
+def test_parts_of_a_long_string_cost_no_more_than_a_few_chunks() -> None:
+    """Only the first change of a plain value reads and writes all of it."""
+    servers = RedisServers(1)
+    wire, table = servers.connect(servers.nodes[1]), servers.nodes[1].replica(ShardId(1)).machine.table
+    wire.pipeline([b"SET", b"k", b"x" * 1_000_000], "SETBIT k 0 1")
+    read = ["GETBIT k 5000000", "STRLEN k", "GETRANGE k 500000 500009", "BITCOUNT k -9 -1", "BITPOS k 1 500000 500009"]
+    for command in [*read, "SETBIT k 5000000 1", "BITFIELD k INCRBY u8 #700000 1", "SETRANGE k 9 y", "APPEND k y"]:
+        before = table.work_bytes
+        assert not isinstance(wire.call(command), str)
+        assert 0 < table.work_bytes - before < 10 * CHUNK_BYTES_MAX, command
+
+
+def test_a_call_pays_once_for_a_chunk_that_it_changes_often() -> None:
+    """Otherwise these changes would count as 16 MB."""
+    wire = RedisServers().connect()
+    wire.call("SETBIT k 1000000 1")
+    assert 1001 == wire.pipeline("MULTI", *[f"SETBIT k {at} 1" for at in range(1000)], "BITCOUNT k", "EXEC")[-1][-1]
+
+
+def test_other_clients_read_a_bitmap_as_a_plain_value() -> None:
+    """That holds for a `Get` and a `Scan`, whose pages end by the length of the string."""
+    servers = RedisServers(1, kind="sharded")
+    servers.connect(servers.nodes[1]).pipeline("SETRANGE a 50000 x", "SETRANGE b 50000 x")
+    machine, value = servers.nodes[1].replica(ShardId(1)).machine, bytes(50_000) + b"x"
+    namespace = servers.by_node[servers.nodes[1]].env.gateway.routes.namespace("redis-0")
+    entry = machine.read(Get(b"a", namespace), slot_of(b"a")).entry
+    assert (ValueType.STRING, value) == (entry.value_type, entry.value)
+    assert [entry] == machine.read(Scan(b"", None, 10, 60_000, namespace=namespace), SHARD_WIDE).entries
+    listed = machine.read(Scan(b"", None, 10, 60_000, keys_only=True, namespace=namespace), SHARD_WIDE).entries
+    assert [(ValueType.STRING, b"")] * 2 == [(each.value_type, each.value) for each in listed]

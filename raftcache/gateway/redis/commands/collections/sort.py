@@ -229,9 +229,10 @@ def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
     suffix, _, name = rest.partition(b"->")
     key = prefix + element + (suffix if name else rest)
     item = view.look_up(key) if len(key) <= LOOKUP_KEY_BYTES_MAX else None
-    if item is None or item.value_type is not (ValueType.HASH if name else ValueType.STRING):
-        return None
-    return item.value if item.collection is None else FieldMap(item.collection).get(name)
+    if not name:
+        return view.string_of(item)
+    fields = None if item is None or item.value_type is not ValueType.HASH else item.collection
+    return None if fields is None else FieldMap(fields).get(name)
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

@@ -372,8 +372,9 @@ def test_the_deletion_of_pages_stops_when_a_restore_begins(servers: RedisServers
     assert not engine.page_gc._in_flight
 
 
+@pytest.mark.slow
 def test_an_element_must_fit_into_one_request_with_all_its_parts() -> None:
     """No split or restore could copy the page of a field and a value that both have the largest size."""
-    wire = RedisServers(1, limits=LimitsSection(transaction_bytes_max=32 << 20)).connect()
+    wire = RedisServers(limits=LimitsSection(transaction_bytes_max=32 << 20)).connect()
     assert "limits.value_bytes_max" in wire.call([b"HSET", b"h", bytes(1 << 20), bytes(16 << 20)])
     assert 0 == wire.call("EXISTS h")
