@@ -197,6 +197,8 @@ class CountedTree:
         """Replaces all items of a tree that has no pages. The new items stay in one leaf, whatever their size."""
         assert isinstance(self._top, Leaf), "the pages of the tree would be lost"
         self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
+        for at in range(len(keys) if self._top.size > ITEM_BYTES_MAX else 0):
+            _item_bytes(keys[at], values[at])
 
     def move_to_pages(self) -> None:
         """Moves the items of a tree that has no pages from its top node to pages."""

@@ -18,6 +18,7 @@ from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encod
 WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
 PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
+LARGE_CALL_BYTES: Final = 4 << 20
 KEY_BYTES: Final = 256
 """The memory that a call takes for each key that it reads or writes, beyond the key's bytes and its value."""
 KEPT_ITEM_BYTES: Final = 96
@@ -133,7 +134,8 @@ class CostMeter:
         """Counts the memory that the call now holds as in flight. Raises: `Overloaded`."""
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
-        if size > gateway.limits.transaction_bytes_max and others_bytes > gateway.limits.in_flight_bytes_max // 2:
+        is_large = size > min(LARGE_CALL_BYTES, gateway.limits.transaction_bytes_max)
+        if is_large and others_bytes > gateway.limits.in_flight_bytes_max // 2:
             raise Overloaded("other large requests hold half of the memory for requests at the leader")
         self._set_held_bytes(size)
 

@@ -375,6 +375,6 @@ def test_the_deletion_of_pages_stops_when_a_restore_begins(servers: RedisServers
 @pytest.mark.slow
 def test_an_element_must_fit_into_one_request_with_all_its_parts() -> None:
     """No split or restore could copy the page of a field and a value that both have the largest size."""
-    wire = RedisServers(limits=LimitsSection(transaction_bytes_max=32 << 20)).connect()
+    wire = RedisServers(limits=LimitsSection()).connect()
     assert "limits.value_bytes_max" in wire.call([b"HSET", b"h", bytes(1 << 20), bytes(16 << 20)])
     assert 0 == wire.call("EXISTS h")
