@@ -19,9 +19,9 @@ from raftcache.statemachine.model.layout import (
     TABLE_IDEMPOTENCY,
     damaged_record_error,
     expiry_of,
+    is_sealed,
     lease_of,
     namespace_of,
-    unseal,
 )
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -60,7 +60,8 @@ class LiveStateCheck:
         others: list[tuple[bytes, bytes]] = []
         count = size = 0
         for key, record in table.records.scan(begin, None):
-            unseal(key, record)
+            if not is_sealed(key, record):
+                raise damaged_record_error(key, record)
             if key < begin:
                 raise damaged_record_error(key, record, "is out of order")
             if count == STEP_RECORDS or size >= STEP_BYTES or (count and late()):
@@ -77,6 +78,10 @@ class LiveStateCheck:
                     self._check_indexed(key, record)
             else:
                 others.append((key, record))
+            if len(record) > 4 * STEP_BYTES:
+                # The scan would read the next record, which may be as large.
+                end = key + b"\0"
+                break
         if end == begin:
             raise Corruption("a scan of the live state leads in a circle")
         table.fingerprints.check_range(begin, end or KEYS_END, keys)

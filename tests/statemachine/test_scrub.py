@@ -9,7 +9,7 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, expiry_of
 from raftcache.statemachine.operations import Delete, Put
-from raftcache.statemachine.scrub import STEP_RECORDS, LiveStateCheck
+from raftcache.statemachine.scrub import STEP_BYTES, STEP_RECORDS, LiveStateCheck
 from raftcache.statemachine.tables.sessions import SessionStamp, session_key
 from tests.framework.statemachine.shard import Shard
 
@@ -106,3 +106,14 @@ def test_damage_is_found(damage: str, finding: str) -> None:
     harms[damage]()
     with pytest.raises(Corruption, match=finding):
         audit_all(shard.machine)
+
+
+def test_a_step_ends_behind_a_large_record_without_reading_the_next() -> None:
+    """The next step finds the damage there."""
+    shard = Shard()
+    shard.run(Put(b"a", bytes(5 * STEP_BYTES)), Put(b"b", b"v"))
+    shard.machine.table.records.active[DEFAULT_PREFIX + b"b"] += b"damage"
+    scrub = LiveStateCheck(shard.machine.table)
+    assert 1 == scrub.step()[0]
+    with pytest.raises(Corruption):
+        scrub.step()

@@ -293,10 +293,10 @@ _FIELDS: Final = several(0, _read_fields, more=True)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("getbit", "readonly fast", KEY + _OFFSET, _getbit),
-    RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit, check=_check_setbit),
-    RedisCommand("bitcount", "readonly", KEY + OPTIONS, _bitcount),
-    RedisCommand("bitpos", "readonly", KEY + INTEGER + OPTIONS, _bitpos),
-    RedisCommand("bitop", "write denyoom", one(keyword) + KEY + KEYS, _bitop, access="w r"),
-    RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields, check=_check_bitfield),
+    RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit, check=_check_setbit, pauses=True),
+    RedisCommand("bitcount", "readonly", KEY + OPTIONS, _bitcount, pauses=True),
+    RedisCommand("bitpos", "readonly", KEY + INTEGER + OPTIONS, _bitpos, pauses=True),
+    RedisCommand("bitop", "write denyoom", one(keyword) + KEY + KEYS, _bitop, access="w r", pauses=True),
+    RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields, check=_check_bitfield, pauses=True),
     RedisCommand("bitfield_ro", "readonly fast", KEY + _FIELDS, _bitfield_ro),
 ]

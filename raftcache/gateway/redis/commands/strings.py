@@ -307,9 +307,9 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("incrby", _ADDS, KEY + INTEGER, _incr, fast_path=fast_paths.INCR),
     RedisCommand("decrby", _ADDS, KEY + one(_parse_decrement), _incr, fast_path=fast_paths.INCR),
     RedisCommand("incrbyfloat", _ADDS, KEY + STRING, _incrbyfloat),
-    RedisCommand("append", _ADDS, KEY + VALUE, _append, fast_path=fast_paths.APPEND),
+    RedisCommand("append", _ADDS, KEY + VALUE, _append, fast_path=fast_paths.APPEND, pauses=True),
     RedisCommand("strlen", "readonly fast", KEY, _strlen),
     RedisCommand("getrange", "readonly", KEY + INTEGER + INTEGER, _getrange),
     RedisCommand("substr", "readonly", KEY + INTEGER + INTEGER, _getrange),
-    RedisCommand("setrange", "write denyoom", KEY + INTEGER + STRING, _setrange, check=_check_setrange),
+    RedisCommand("setrange", "write denyoom", KEY + INTEGER + STRING, _setrange, check=_check_setrange, pauses=True),
 ]

@@ -187,6 +187,7 @@ class RedisCommand(Generic[AnyClient]):
         while_subscribed: bool = False,
         pipelined: bool = False,
         serves_in_steps: bool = False,
+        pauses: bool = False,
         needs: RequiredRight | None = None,
         access: str = "",
         reads_if: Callable[[*Ts], bool] | None = None,
@@ -219,6 +220,8 @@ class RedisCommand(Generic[AnyClient]):
         self._reads_any_key_if: Callable[..., bool] | None = reads_any_key_if
         self.run: Callable[..., object] | None = run
         """Executes the command at the leader of its slot, and returns its reply."""
+        self.pauses = pauses
+        """Whether `run` may need to pause although it has few arguments, because it processes a long string."""
         self.waits: Callable[..., Wait | None] | None = waits
         """For a blocking command, a function that returns its timeout and wake-up condition, or None if the given
         arguments do not block. It raises the same `CommandError` for invalid arguments as `run`.
@@ -360,7 +363,7 @@ class CommandTable:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
             view.meter.count_scan(WORK_UNIT_BYTES)
             is_long = len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and command.is_long(arguments)
-            if (is_long or view.may_suspend) and command.needs is not RequiredRight.EVAL:
+            if (is_long or command.pauses or view.may_suspend) and command.needs is not RequiredRight.EVAL:
                 return SteppedReply(suspendable(partial(_run_with_pauses, command, view, arguments)))
             reply: Any = _run(command, view, arguments)
             # Compiled generators have no common class.

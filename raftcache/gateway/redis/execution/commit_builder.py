@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.execution.limits import LARGE_CALL_BYTES
 from raftcache.gateway.redis.execution.slot_view import BatchView, ViewEntry
 from raftcache.statemachine.codec import encode_operation
 from raftcache.statemachine.model.ttl import TtlKind
@@ -92,7 +93,7 @@ class CommitBuilder:
         fits into one entry gets no parts, because they take a round trip each.
         """
         limits = self._limits
-        bytes_max = limits.transaction_bytes_max
+        bytes_max = min(LARGE_CALL_BYTES, limits.transaction_bytes_max)
         if self._commit.part_count:
             bytes_max = min(bytes_max, limits.step_bytes)
         is_full = self._records >= limits.step_records or (self._records > 0 and self._size + size > bytes_max)

@@ -19,6 +19,7 @@ WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
 PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
 LARGE_CALL_BYTES: Final = 4 << 20
+"""The size beyond which a call needs spare memory, and its commit is logged in parts."""
 KEY_BYTES: Final = 256
 """The memory that a call takes for each key that it reads or writes, beyond the key's bytes and its value."""
 KEPT_ITEM_BYTES: Final = 96
