@@ -34,6 +34,8 @@ SKIPPED_KEYS_MAX = 2048
 
 Without this limit, one page might have to skip a million expired keys that await removal.
 """
+ASSEMBLED_BYTES_MAX = 4 << 20
+"""The longest bitmap that a read returns as a plain value. It reads some 260 pages for that in one step."""
 SKIPPED_BYTES_MAX = 8 << 20
 """The most bytes of records that one page of a scan verifies without returning their values. Values are skipped for
 expired keys, and in a keys-only scan.
@@ -75,7 +77,7 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
             if entry is None:
                 skipped += 1
             elif not operation.count_only:
-                size += len(entry.key) if operation.keys_only else len(entry.key) + _value_bytes(entry)
+                size += len(entry.key) if operation.keys_only else len(entry.key) + string_bytes(entry)
         skipped_enough = skipped > SKIPPED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or skipped_enough:
             require_cached(is_cached)
@@ -97,14 +99,20 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     return ScanResult(keys.revision, entries, count)
 
 
-def _value_bytes(entry: KeyEntry) -> int:
+def string_bytes(entry: KeyEntry) -> int:
+    """Returns the length of the plain value or bitmap that `entry` holds."""
     if entry.value_type is ValueType.BITMAP:
         return Bitmap(decode_collection(entry.root, PageSource(), 0)).length
     return len(entry.value)
 
 
 def make_plain(keys: KeyTable, entry: KeyEntry, namespace: int, *, with_value: bool) -> None:
-    """Turns the `entry` of a bitmap into that of a plain value, unless a page was lost. Raises: as `scan` does."""
+    """Turns the `entry` of a bitmap into that of a plain value, unless it is too long or a page was lost.
+
+    Raises: as `scan` does.
+    """
+    if with_value and string_bytes(entry) > ASSEMBLED_BYTES_MAX:
+        return
     if with_value:
         prefix = page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
         if keys.records.is_cold():

@@ -103,7 +103,7 @@ class _ValueTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ValueType.V
     VALUE_TYPE_STREAM: _ValueType.ValueType  # 5
     """A Redis stream."""
     VALUE_TYPE_BITMAP: _ValueType.ValueType  # 6
-    """A long string that a Redis client has changed in place. `Get` and `Scan` return it as a plain value."""
+    """A long string that a Redis client has changed in place. Up to 4 MiB, `Get` and `Scan` return it as a plain value."""
 
 class ValueType(_ValueType, metaclass=_ValueTypeEnumTypeWrapper):
     """What a key holds. The elements of a collection, such as a hash, can be read and changed only by Redis clients."""
@@ -121,7 +121,7 @@ VALUE_TYPE_ZSET: ValueType.ValueType  # 4
 VALUE_TYPE_STREAM: ValueType.ValueType  # 5
 """A Redis stream."""
 VALUE_TYPE_BITMAP: ValueType.ValueType  # 6
-"""A long string that a Redis client has changed in place. `Get` and `Scan` return it as a plain value."""
+"""A long string that a Redis client has changed in place. Up to 4 MiB, `Get` and `Scan` return it as a plain value."""
 Global___ValueType: _TypeAlias = ValueType  # noqa: Y015
 
 @_typing.final

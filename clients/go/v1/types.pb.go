@@ -157,7 +157,7 @@ const (
 	ValueType_VALUE_TYPE_ZSET ValueType = 4
 	// A Redis stream.
 	ValueType_VALUE_TYPE_STREAM ValueType = 5
-	// A long string that a Redis client has changed in place. `Get` and `Scan` return it as a plain value.
+	// A long string that a Redis client has changed in place. Up to 4 MiB, `Get` and `Scan` return it as a plain value.
 	ValueType_VALUE_TYPE_BITMAP ValueType = 6
 )
 

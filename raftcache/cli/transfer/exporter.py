@@ -52,7 +52,11 @@ class Exporter:
         for group in groups:
             if unknown := [entry.key for entry, _ in group if entry.type == "unknown"]:
                 raise CliError(f"{printable(unknown[0][:80])} has a type of a newer release: upgrade this program")
-            reads = {entry.key: first_read(entry.key, entry.type) for entry, _ in group if entry.type != "string"}
+            reads = {
+                entry.key: first_read(entry.key, entry.type)
+                for entry, _ in group
+                if entry.type not in ("string", "bitmap")
+            }
             replies = dict(zip(reads, self.read(list(reads.values())) if reads else [], strict=True))
             for entry, at_ms in group:
                 if entry.lease:
@@ -60,12 +64,23 @@ class Exporter:
                 elif entry.type == "string":
                     self.exported += 1
                     yield KeyLine(entry.key, entry.value, at_ms)
+                elif entry.type == "bitmap":
+                    yield from self._bitmap(entry.key, at_ms)
                 else:
                     for part in self._parts(entry, replies[entry.key]):
                         self.exported += not part.more
                         # An import skips a collection that has expired meanwhile.
                         part.changed = part.changed and (at_ms is None or at_ms > self._now_ms())
                         yield KeyLine(entry.key, part, at_ms)
+
+    def _bitmap(self, key: bytes, at_ms: int | None) -> Iterator[KeyLine]:
+        """Yields the line of a string that is too long for a scan, unless it has been deleted. Raises: `CliError`."""
+        (value,) = self.read([[b"GET", key]])
+        if isinstance(value, ErrorReply):
+            raise CliError(f"the string {printable(key[:80])} cannot be read: {value}")
+        if value is not None:
+            self.exported += 1
+            yield KeyLine(key, value, at_ms)
 
     def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
         """Yields the collection of `entry` in parts. `first_reply` is the Redis reply with its first elements.

@@ -14,6 +14,7 @@ from raftcache.statemachine.collections.pager import ReadOnlyPages
 CHUNK_BYTES_MAX: Final = 16_200
 """The size of a chunk whose record fills four pages of LMDB."""
 
+_PRELOADED_CHUNKS: Final = 64
 _STATE: Final = Struct(">II")
 
 
@@ -42,6 +43,11 @@ class Bitmap:
             chunk = tree.get(_key_of(first))
             return bytes(hi - lo) if chunk is None else chunk[lo % size : hi - first * size]
         parts = [bytes(size)] * ((hi - 1) // size + 1 - first)
+        ahead = first + -first % _PRELOADED_CHUNKS
+        if ahead < first + len(parts):
+            # A scan in short pieces would otherwise wait for the disk once for each piece.
+            later = [_key_of(number) for number in range(ahead, ahead + _PRELOADED_CHUNKS)]
+            self.collection.pager.source.preload(tree.get, later, 0)
         for keys, chunks in tree.chunks(tree.rank(_key_of(first)), tree.rank(_key_of(first + len(parts)))):
             for at, key in enumerate(keys):
                 parts[int.from_bytes(key, "big") - first] = chunks[at]

@@ -104,7 +104,7 @@ def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
     """With little memory only default settings shrink, and they stay valid; from 4 GiB on none shrinks."""
     assert load(flags={"limits.memory_bytes_max": "4GiB"}) == fit_to_memory(Config(), 4 * GIB)
     small = fit_to_memory(load(flags={"storage.memtable_bytes": "40MiB"}), 256 * MIB)
-    assert (40 * MIB, 16 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)
+    assert (40 * MIB, 32 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)
     check(small)
     assert 64 * MIB == fit_to_memory(load(flags={"storage.memtable_bytes": "1GiB"}), 256 * MIB).storage.memtable_bytes
     check(fit_to_memory(load(flags={"limits.batch_reply_bytes_max": "64MiB"}), 256 * MIB))

@@ -5,6 +5,7 @@ Redis' rounding noise.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
@@ -20,7 +21,7 @@ from raftcache.gateway.redis.commands.arguments import (
     parse_decimal,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.cold_calls import paced, suspendable
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
 from raftcache.gateway.redis.execution.syntax import (
@@ -97,7 +98,10 @@ class StringParts:
 
 def _get(view: SlotView, key: bytes) -> object:
     """Runs GET. Returns the key's value, or nil if it is absent."""
-    return view.value(key, counted=True)
+    item = view.look_up(key)
+    if item is None or item.collection is None:
+        return None if item is None else item.value
+    return suspendable(partial(view.value, key))
 
 
 def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> object:
@@ -285,10 +289,10 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         fast_path=fast_paths.SETEX,
         access="w",
     ),
-    RedisCommand("getset", _ADDS, KEY + VALUE, _getset, fast_path=fast_paths.GETSET),
+    RedisCommand("getset", _ADDS, KEY + VALUE, _getset, fast_path=fast_paths.GETSET, pauses=True),
     RedisCommand("setnx", _ADDS, KEY + VALUE, _setnx, fast_path=fast_paths.SETNX),
-    RedisCommand("getdel", "write fast", KEY, _getdel, fast_path=fast_paths.GETDEL),
-    RedisCommand("getex", "write fast", KEY + OPTIONS, _getex),
+    RedisCommand("getdel", "write fast", KEY, _getdel, fast_path=fast_paths.GETDEL, pauses=True),
+    RedisCommand("getex", "write fast", KEY + OPTIONS, _getex, pauses=True),
     RedisCommand(
         "mget", "readonly fast", KEYS, _mget, fast_path=fast_paths.MGET, multi_slot=MultiSlotRule(b"MGET", _join_values)
     ),

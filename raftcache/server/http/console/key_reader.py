@@ -21,12 +21,14 @@ from raftcache.node.replica_reader import ReplicaReader
 from raftcache.server.http.console.text import abbreviated, leading_part, printable
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
 from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
-from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
+from raftcache.statemachine.scan import string_bytes
 
 READ_BYTES_MAX = 1 << 20
 """A request stops after reading this many bytes of values or pages, which takes about a millisecond."""
@@ -146,8 +148,12 @@ class KeyReader:
             return None
         entry = found.entries[0]
         summary = _summary_of(entry)
-        if not entry.root:
-            part = leading_part(entry.value[offset:], VALUE_BYTES_MAX)
+        if not entry.root or entry.value_type is ValueType.BITMAP:
+            lo, hi = min(offset, summary.length), min(offset + 2 * VALUE_BYTES_MAX, summary.length)
+            data = entry.value[lo:hi]
+            if entry.root:
+                data = Bitmap(decode_collection(entry.root, reader.pages_of(entry, request.namespace), 0)).read(lo, hi)
+            part = leading_part(data, VALUE_BYTES_MAX)
             return ValuePreview(summary, offset + len(part), value=printable(part, keep="\n\t\\"))
         pages, elements = reader.pages_of(entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
@@ -177,12 +183,12 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
     key_bytes, root = len(entry.key), entry.root
     return KeySummary(
         stored_key(entry.key),
-        entry.value_type.name.lower(),
+        TYPE_NAMES[entry.value_type].decode(),
         ttl_ms=entry.ttl_ms if entry.expiry_ms else None,
         sliding=bool(entry.sliding_ms),
         leased=bool(entry.lease),
         used_bytes=collection_footprint(key_bytes, root) if root else footprint(key_bytes, len(entry.value)),
-        length=length_of_root(root) if root else len(entry.value),
+        length=length_of_root(root) if root and entry.value_type is not ValueType.BITMAP else string_bytes(entry),
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.gateway.redis.commands import bitmaps
 from raftcache.ids import ShardId
+from raftcache.statemachine import scan
 from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
@@ -130,6 +131,20 @@ def test_a_call_pays_once_for_a_chunk_that_it_changes_often() -> None:
     wire = RedisServers().connect()
     wire.call("SETBIT k 1000000 1")
     assert 1001 == wire.pipeline("MULTI", *[f"SETBIT k {at} 1" for at in range(1000)], "BITCOUNT k", "EXEC")[-1][-1]
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_a_bitmap_that_is_too_long_for_one_step_is_read_by_get(
+    monkeypatch: pytest.MonkeyPatch, is_forwarded: bool
+) -> None:
+    """The fast path falls back to the general implementation, which pauses."""
+    monkeypatch.setattr(scan, "ASSEMBLED_BYTES_MAX", 0)
+    servers, value = RedisServers(), b"x" * 500_000
+    if is_forwarded:
+        servers.forward_all_reads()
+    wire = servers.connect()
+    wire.call([b"SETRANGE", b"k", b"0", value])
+    assert [True] * 3 == [value == wire.call("GET k"), [value] == wire.call("MGET k"), 1 == wire.call("TOUCH k")]
 
 
 def test_other_clients_read_a_bitmap_as_a_plain_value() -> None:

@@ -110,6 +110,15 @@ def test_every_type_is_shown_in_parts() -> None:
     assert [("5-1", "f v")] == bench.show(b"stream")["elements"]
 
 
+@pytest.mark.parametrize("assembled_bytes_max", [0, 1 << 20])
+def test_a_string_in_chunks_is_shown_as_a_string(monkeypatch: pytest.MonkeyPatch, assembled_bytes_max: int) -> None:
+    """That holds also if it is too long for a scan to return."""
+    monkeypatch.setattr("raftcache.statemachine.scan.ASSEMBLED_BYTES_MAX", assembled_bytes_max)
+    bench, length = Browsing(), 100_000
+    bench.wire.call(f"SETRANGE k {length} end")
+    assert "end" == bench.show(b"k", length)["value"]
+
+
 def test_large_and_binary_data_is_cut_and_escaped() -> None:
     """Long keys with the same beginning are still told apart by their ids."""
     bench, long = Browsing(), b"k" * 5000
