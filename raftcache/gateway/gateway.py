@@ -268,7 +268,7 @@ class Gateway:
         """Returns the error for a request of at least `size` bytes. Its class depends on what `method` takes."""
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max = "batch_bytes_max", self.limits.batch_bytes_max
-        advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
+        advice = "split it"
         takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge

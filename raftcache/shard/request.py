@@ -135,7 +135,7 @@ class Request:
     shares: tuple[Share, Share] | None = None
     """The shares of the request's namespace in which it counts while it waits: of requests, and of bytes."""
     reply_cost_bytes: int = 0
-    """The most bytes that the reply to this write can have; 0 for a read."""
+    """The bytes that the reply to this write is expected to have at most; 0 for a read."""
     written_namespace: int = NO_NAMESPACE
     """The leader sets it when it queues a write."""
     retry_until_ns: int = 0

@@ -17,6 +17,8 @@
 //
 // Optional metadata:
 //
+// - `idempotency-key`: a new random text, such as a UUID. A unary write with it is applied once, however often and to whichever
+//   node it is sent within two minutes. Never retry a write without it or a `SessionStamp`. See docs/using/idempotency-keys.md.
 // - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
 //   call with IDENTITY_MISMATCH, so your writes never reach a cluster that has taken over an address.
 // - `raftcache-reply-bytes-max`: the largest response that your client accepts, in bytes. By default, responses to scans,
@@ -3036,7 +3038,7 @@ type BatchRequest struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The operations: at most 1,000 of them, in at most 4 MiB, which rises with `limits.transaction_bytes_max`.
+	// The operations: at most 1,000 of them, in at most 17 MiB.
 	Operations []*Operation `protobuf:"bytes,1,rep,name=operations,proto3" json:"operations,omitempty"`
 	// The namespace of the operations that name none.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`

@@ -49,7 +49,7 @@ STREAM_WINDOW: Final = 64 << 10
 length. 1,000 streams can thus buffer up to 64 MiB.
 """
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
-"""The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
+"""The time within which a unary request must arrive completely. 16 MiB in a minute are two megabits per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
 """How long the server waits for the rest of a refused call's request before it sends the error."""
 RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
