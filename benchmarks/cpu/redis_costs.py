@@ -37,7 +37,6 @@ QUICK = Sizes(
     arguments=2_001,
     step_arguments=500,
     call_keys=250,
-    call_arguments=2_000,
     value_bytes=16 << 10,
     call_bytes=64 << 10,
     argument_bytes=2 << 20,

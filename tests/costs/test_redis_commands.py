@@ -1,7 +1,8 @@
 """No Redis command does much work in one step of the event loop, or takes much memory.
 
 Work is counted in function calls, and memory by `tracemalloc`. The node's clock advances by a nanosecond with each call and each return,
-so its time budgets are budgets of calls. All limits are divided by `SCALE`, and so are the two bounds.
+so its time budgets are budgets of calls. All limits and the sizes of steps are divided by about `SCALE`, and so are the two
+bounds. The largest calls take many times `CALLS_MAX` in all, so a command that does not pause fails.
 """
 
 import re
@@ -20,7 +21,8 @@ from raftcache.gateway.redis.execution import limits as costs
 from raftcache.gateway.redis.protocol import parser
 from raftcache.statemachine.model.collection_records import GARBAGE, id_of_root
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
-from raftcache.statemachine.operations import PutCollection, WriteResult
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.operations import CommitResult, OptimisticCommit, PutCollection
 from tests.framework.costs.redis_collections import (
     LINES,
     Stored,
@@ -31,7 +33,6 @@ from tests.framework.costs.redis_collections import (
 )
 from tests.framework.costs.redis_commands import (
     END,
-    PACED,
     TEMPLATES,
     Load,
     Sizes,
@@ -47,36 +48,31 @@ from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, R
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
-"""In one step. The longest one commits a call with the most keys; `benchmarks/cpu/request_costs.py` measures its CPU time."""
+"""In one step. `benchmarks/cpu/request_costs.py` measures the CPU time of steps at full size."""
 TURN_US = 2
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
 SCRIPT_ARGUMENTS = 320
 """Reduced by less than `SCALE`. Their product with the size of a value must still exceed the bound on memory."""
 
 SCALED = {
-    "ARGUMENTS_MAX": 200_001 // SCALE,
     "STEP_ARGUMENTS_MAX": SCRIPT_ARGUMENTS + 10,
-    "CALL_KEYS_MAX": 5_000 // SCALE,
-    "CALL_ARGUMENTS_MAX": 100_000 // SCALE,
     "ARGUMENT_BYTES_MAX": (20 << 20) // SCALE,
-    "COMMAND_BYTES_MAX": (64 << 20) // SCALE,
-    "QUEUED_BYTES_MAX": (64 << 20) // SCALE,
-    "WORK_BYTES_MAX": (1 << 30) // SCALE,
     "BACKLOG_BYTES_MAX": (32 << 20) // SCALE,
     "READ_STREAMS_MAX": 1000 // SCALE,
-    "CALL_PAGES_MAX": 12_000 // SCALE,
     "SCAN_BYTES_MAX": (4 << 20) // SCALE,
     "ORDERED_BYTES_MAX": (128 << 10) // SCALE,
     # The sizes of batches.
     "SCAN_COUNT_MAX": 1000 // SCALE,
     "REMOVED_AT_ONCE_MAX": 256,
-    "ENCODED_AT_ONCE_MAX": 8,
     "ELEMENTS_PER_STEP": 2,
     "DELETED_AT_ONCE_MAX": 256 // SCALE,
     "PAGES_PER_ENTRY_MAX": 4096 // SCALE,
     "_SORTED_AT_ONCE_MAX": 64,
-    "STEP_ARGUMENTS": 16,
     "AT_ONCE_MAX": 8,
+    "PAGES_AT_ONCE": 4,
+    "PAUSE_ARGUMENTS": 16,
+    "PAUSE_BYTES": 16 << 10,
+    "PACED_BYTES": 4 << 10,
     "IN_FLIGHT_MAX": 16,
     "BATCH_KEYS": 1024 // SCALE,
     "BATCH_BYTES": (1 << 20) // SCALE,
@@ -93,18 +89,17 @@ PATCHED = (
     "raftcache.statemachine.operations.ranges.keyspace",
 )
 SIZES = Sizes(
-    arguments=SCALED["ARGUMENTS_MAX"],
+    arguments=200_000 // SCALE,
     step_arguments=10_000 // SCALE,
     script_arguments=SCRIPT_ARGUMENTS,
-    call_keys=SCALED["CALL_KEYS_MAX"],
-    call_arguments=SCALED["CALL_ARGUMENTS_MAX"],
+    call_keys=100_000 // SCALE,
     long_key_bytes=(64 << 10) // SCALE,
     name_bytes=48,
     value_bytes=(1 << 20) // SCALE,
     call_bytes=(4 << 20) // SCALE,
     argument_bytes=SCALED["ARGUMENT_BYTES_MAX"],
-    command_bytes=SCALED["COMMAND_BYTES_MAX"],
-    call_pages=SCALED["CALL_PAGES_MAX"],
+    command_bytes=(64 << 20) // SCALE,
+    call_pages=12_000 // SCALE,
     reply_bytes=(32 << 20) // SCALE,
     elements=1_000_000 // SCALE,
     repeats=10,
@@ -112,6 +107,9 @@ SIZES = Sizes(
 LIMITS = LimitsSection(
     value_bytes_max=SIZES.value_bytes,
     transaction_bytes_max=SIZES.call_bytes,
+    redis_call_bytes_max=SIZES.command_bytes,
+    redis_call_work_max=4000,
+    step_records=LimitsSection().step_records // SCALE,
     batch_reply_bytes_max=SIZES.reply_bytes,
     in_flight_bytes_max=(256 << 20) // SCALE,
 )
@@ -225,13 +223,16 @@ def with_collections(servers: RedisServers, loads: Iterable[tuple[Load, list[Sto
     revisions: dict[Stored, int] = {}
     for load, collections in loads:
         for stored in collections:
-            key, built = stored.key.encode(), encoded_collection(stored)
+            key, (root, pages) = stored.key.encode(), encoded_collection(stored)
             entry = table.stored(key, namespace)
             if entry is None or entry.mod_revision != revisions.get(stored):
-                root = built.root.replace(id_of_root(built.root), table.revision.to_bytes(16, "big"), 1)
-                result = servers.nodes.ask(node, PutCollection(key, root, built.spliced, namespace=namespace)).result
-                assert isinstance(result, WriteResult), result
-                revisions[stored] = result.revision
+                new_id = table.revision.to_bytes(16, "big")
+                put = PutCollection(key, root.replace(id_of_root(root), new_id, 1), namespace=namespace)
+                pages = [(new_id, number, splices) for _, number, splices in pages]
+                commit = OptimisticCommit(slot_in(namespace, key), [], [put], [], namespace, pages=pages)
+                result = servers.nodes.ask(node, commit).result
+                assert isinstance(result, CommitResult), result
+                revisions[stored] = table.stored(key, namespace).mod_revision
         servers.until(lambda: not node.replica().machine.keys_in(GARBAGE))
         yield load
 
@@ -248,26 +249,21 @@ def test_every_command_has_a_template() -> None:
     """A new command or subcommand fails here until `TEMPLATES` has its worst arguments."""
     commands = next(iter(RedisServers(1).by_node.values())).commands
     assert {command.name for command in commands} == TEMPLATES.keys()
-    assert {command.name for command in commands if command.paced} == PACED
 
 
 def test_the_full_sizes_are_the_real_limits() -> None:
     """A limit that is raised must be raised in the loads too."""
     limits = LimitsSection()
     assert Sizes() == Sizes(
-        parser.ARGUMENTS_MAX,
-        command_table.STEP_ARGUMENTS_MAX,
-        costs.CALL_KEYS_MAX,
-        costs.CALL_ARGUMENTS_MAX,
-        PLAIN_KEY_BYTES_MAX,
-        limits.key_bytes_max,
-        pubsub.NAME_BYTES_MAX,
-        limits.value_bytes_max,
-        limits.transaction_bytes_max,
-        parser.ARGUMENT_BYTES_MAX,
-        parser.COMMAND_BYTES_MAX,
-        costs.CALL_PAGES_MAX,
-        limits.batch_reply_bytes_max,
+        step_arguments=command_table.STEP_ARGUMENTS_MAX,
+        key_bytes=PLAIN_KEY_BYTES_MAX,
+        long_key_bytes=limits.key_bytes_max,
+        name_bytes=pubsub.NAME_BYTES_MAX,
+        value_bytes=limits.value_bytes_max,
+        call_bytes=limits.transaction_bytes_max,
+        argument_bytes=parser.ARGUMENT_BYTES_MAX,
+        command_bytes=limits.redis_call_bytes_max,
+        reply_bytes=limits.batch_reply_bytes_max,
     )
 
 
@@ -349,7 +345,7 @@ def test_commands_together_are_done_in_short_steps_and_little_memory(servers: Re
 @pytest.mark.interpreted
 @pytest.mark.usefixtures("scaled")
 def test_the_longest_deletes_are_done_in_short_steps() -> None:
-    """A pinned database applies such a request as one command, which must pause between its keys."""
+    """A pinned database commits such a request atomically, in parts."""
     servers = one_node(TURN_US, kind="pinned")
     assert {} == too_costly(servers, delete_loads(SIZES))
 
@@ -368,5 +364,7 @@ def test_a_node_that_never_pauses_is_found() -> None:
 def test_a_reply_that_is_not_metered_is_found(servers: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary for the memory: no limit sees the size of a reply."""
     monkeypatch.setattr(costs, "encoded_bytes", lambda _: 0)
+    monkeypatch.setattr(costs, "check_reply_bytes", lambda *_: None)
+    monkeypatch.setattr(costs.CostMeter, "count_scan", lambda *_: None)
     load = next(load for load in loads_of("mget", SIZES) if load.name == "mget: the same argument in a script")
     assert cost_of(servers, load).memory_bytes > MEMORY_BYTES_MAX

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import cache
 
 from raftcache.config.settings import LimitsSection
-from raftcache.statemachine.collections.collection import EncodedCollection
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
@@ -80,7 +79,7 @@ LINES = {
     "expiry of a collection": "PEXPIRE {t}hash 1",
 }
 """The commands to run on large collections, by name, written as in `TEMPLATES`. Here `word` is an element, and `some`,
-`half` and `most` are numbers of elements: as many as one commit can remove, half of all, and all but one.
+`half` and `most` are numbers of elements: enough to change `Sizes.call_pages` pages, half of all, and all but one.
 """
 
 REPRESENTATIVE = (
@@ -145,8 +144,7 @@ def collection_loads(name: str, sizes: Sizes) -> Iterator[tuple[Load, list[Store
         yield Load(f"{title}: in a script", [in_script(one, 1)]), stored
         if len(_command_of(line, first, 2)) == len(one):
             continue
-        # The smaller counts are not refused. They make the largest commits, with one tree and with two.
-        counts = [sizes.call_arguments, sizes.call_pages * 3 // 4, sizes.call_pages * 3 // 8]
+        counts = [sizes.arguments, sizes.call_pages // 2]
         for count in counts if shape != "large" else counts[:1]:
             for kind, offset in [("present", 0), ("absent", first.length)]:
                 yield Load(f"{title}: up to {count} {kind}", [_command_of(line, first, count, offset)]), stored
@@ -183,7 +181,7 @@ def _command_of(line: str, stored: Stored, repeats: int, offset: int = 0) -> Com
     for repeat in range(1, 1 + (repeats if {"word", "value", "number"} & set(words) else 1)):
         group = [argument(word, repeat) for word in words]
         size += sum(8 + len(each) for each in group)
-        if repeat > 1 and (len(command) + len(group) > sizes.call_arguments or size > sizes.call_bytes * 0.9):
+        if repeat > 1 and (len(command) + len(group) > sizes.arguments or size > sizes.call_bytes * 0.9):
             break
         command += group
     if b"count" in command:
@@ -192,8 +190,8 @@ def _command_of(line: str, stored: Stored, repeats: int, offset: int = 0) -> Com
 
 
 @cache
-def encoded_collection(stored: Stored) -> EncodedCollection:
-    """Returns the root and the pages of a collection."""
+def encoded_collection(stored: Stored) -> tuple[bytes, list[tuple[bytes, int, bytes]]]:
+    """Returns the root of a collection, and its `OptimisticCommit.pages`."""
     value_type = TYPES[stored.key]
     collection = StoredCollection(value_type, LimitsSection().collection_page_bytes).open()
     for number in stored.numbers():
@@ -206,7 +204,8 @@ def encoded_collection(stored: Stored) -> EncodedCollection:
             EntryStream(collection).append(number.to_bytes(8, "big") + bytes(8), [b"f", element])
         else:
             FieldMap(collection).put(element, b"1" if value_type is ValueType.HASH else b"")
-    return collection
+    pages = list(collection.encode_pages())
+    return collection.encode_root().root, pages
 
 
 def filling_of(stored: Stored) -> Iterator[Command]:

@@ -254,10 +254,6 @@ TEMPLATES = {
 }
 """The arguments of each command, by its name in the command table. 15891 is the slot of the tag `{t}`."""
 
-PACED = {"mget", "mset", "del", "unlink", "exists", "touch"} | {
-    name for name in TEMPLATES if name.endswith("subscribe")
-}
-"""The commands that may have `Sizes.arguments` arguments. The others may have `Sizes.step_arguments`."""
 END = b"the end of the load"
 """The last reply to every load, unless the node closes the connection."""
 
@@ -269,12 +265,12 @@ _LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) e
 
 @dataclass(frozen=True)
 class Sizes:
-    """The limits that the loads fill. The defaults are those of a node with default settings."""
+    """The limits that the loads fill, or the sizes that must work. The defaults are for a node with default settings."""
 
-    arguments: int = 200_001
+    arguments: int = 1_000_000
     step_arguments: int = 10_000
-    call_keys: int = 10_000
-    call_arguments: int = 65_536
+    """The most arguments of a command that does not pause between them."""
+    call_keys: int = 200_000
     key_bytes: int = 448
     """The length of the longest key that is stored as it is."""
     long_key_bytes: int = 64 << 10
@@ -283,8 +279,9 @@ class Sizes:
     value_bytes: int = 1 << 20
     call_bytes: int = 4 << 20
     argument_bytes: int = 20 << 20
-    command_bytes: int = 64 << 20
+    command_bytes: int = 128 << 20
     call_pages: int = 12_000
+    """The number of pages that a load changes all over a collection."""
     reply_bytes: int = 32 << 20
     elements: int = 1_000_000
     """The number of elements of a large collection. No limit bounds it."""
@@ -351,22 +348,19 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     yield load("in a script", [in_script(one, sizes.repeats)])
     if "..." not in TEMPLATES[name]:
         return
-    most = sizes.arguments if name in PACED else sizes.step_arguments
-    repeated = command_of(name, sizes, "repeated", most)
-    yield load("the same argument", [repeated])
-    yield load("the same argument in MULTI", in_multi([repeated]))
+    most = sizes.step_arguments
+    yield load("the same argument", [command_of(name, sizes, "repeated", sizes.arguments)])
+    yield load("the same argument in MULTI", in_multi([command_of(name, sizes, "repeated", most)]))
     yield load(
         "the same argument in a script", [in_script(command_of(name, sizes, "repeated", sizes.script_arguments), 2)]
     )
     # Each pattern is compiled in a step of its own, and the most that are allowed would take minutes.
     has_patterns = "[pattern]" in TEMPLATES[name]
     yield load("the longest arguments", [command_of(name, sizes, "largest", sizes.repeats if has_patterns else most)])
-    yield load(
-        "different arguments", [command_of(name, sizes, "different", sizes.step_arguments if has_patterns else most)]
-    )
+    yield load("different arguments", [command_of(name, sizes, "different", most)])
     if "[key" in TEMPLATES[name]:
         step = 2 if "[key value]" in TEMPLATES[name] else 1
-        yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.call_keys))])
+        yield load("keys of one slot", [command_of(name, sizes, "one slot", step * sizes.call_keys)])
         yield load(
             "keys of one slot in a script",
             [in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.call_keys)), 2)],
@@ -377,10 +371,10 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     """Yields the loads whose cost is the product of two things, each of which is within its limit."""
     key, value, many = sizes.large_key, bytes(sizes.value_bytes), range(sizes.step_arguments - 1)
     stored = [[b"SET", key, value], [b"SET", b"{t}", value], [b"SET", b"{t}s", b"1"]]
-    commands = range(sizes.command_bytes // 256)
+    commands = range(sizes.call_keys)
     yield Load("MULTI: the most writes", in_multi([[b"SET", b"%d" % number, b""] for number in commands]))
     yield Load("MULTI: the most commands without keys", in_multi([[b"PING"] for _ in commands]))
-    yield Load("MULTI: the most reads of one slot", in_multi([[b"GET", b"{t}s"]] * (sizes.call_arguments // 2)), stored)
+    yield Load("MULTI: the most reads of one slot", in_multi([[b"GET", b"{t}s"]] * (sizes.call_keys // 4)), stored)
     yield Load("MULTI: changes of one value", in_multi([[b"SETRANGE", b"{t}", b"1", b"x"]] * len(many) * 2), stored)
     copies = [[[b"COPY", key, b"{t}%d" % number], [b"SETRANGE", b"{t}%d" % number, b"1", b"x"]] for number in many[::4]]
     yield Load("MULTI: copies of one value", in_multi([command for pair in copies for command in pair]), stored)
@@ -406,27 +400,27 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     yield Load("CLIENT LIST: many clients", [[b"CLIENT", b"LIST"]] * 3, listeners=crowd)
     yield Load("CLIENT KILL: many clients", [[b"CLIENT", b"KILL", b"TYPE", b"PUBSUB"]], listeners=crowd)
     broadcasts = [[[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON", b"BCAST"]]] * sizes.repeats
-    many_sets = command_of("mset", sizes, "different", sizes.arguments // 4)
+    many_sets = command_of("mset", sizes, "different", sizes.call_keys // 4)
     yield Load("CLIENT TRACKING: many clients with BCAST", [many_sets], listeners=broadcasts)
-    many_gets = command_of("mget", sizes, "different", sizes.arguments // 4)
+    many_gets = command_of("mget", sizes, "different", sizes.call_keys // 4)
     yield Load("CLIENT TRACKING: many keys", [[b"HELLO", b"3"], [b"CLIENT", b"TRACKING", b"ON"], many_gets, many_sets])
-    channels = [command_of("subscribe", sizes, "different", sizes.arguments // 4)]
+    channels = [command_of("subscribe", sizes, "different", sizes.call_keys // 4)]
     yield Load("PUBSUB: many channels", [[b"PUBSUB", b"CHANNELS"]], listeners=[channels])
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]
-    events = [command_of("mset", sizes, "one slot", sizes.call_keys)]
+    events = [command_of("mset", sizes, "one slot", sizes.step_arguments)]
     yield Load("keyspace events: many patterns and keys", events, listeners=[users])
 
 
 def delete_loads(sizes: Sizes) -> Iterator[Load]:
-    """Yields the loads that delete the most stored keys with one request, which in a pinned database is one operation."""
-    count = sizes.arguments - 1
+    """Yields the loads that delete the most stored keys with one request."""
+    count = sizes.call_keys
     keys = [_named(b"a", number, sizes.call_bytes // count - 4) for number in range(count)]
-    step = sizes.call_keys // 2
+    step = sizes.step_arguments // 2
     stored = [[b"MSET", *[part for key in keys[at : at + step] for part in (key, b"")]] for at in range(0, count, step)]
     events = [[[b"CONFIG", b"SET", b"NOTIFY-KEYSPACE-EVENTS", b"AKE"], [b"PSUBSCRIBE", b"__key*"]]]
     yield Load("del: the most stored keys", [[b"DEL", *keys]], stored, events)
     yield Load("del: the most stored keys in MULTI", in_multi([[b"DEL", key] for key in keys]), stored, events)
-    yield Load("del: more keys in MULTI than are allowed", in_multi([[b"DEL", *[b""] * count]] * 5))
+    yield Load("del: the same key in MULTI", in_multi([[b"DEL", *[b""] * count]] * 5))
     large = keys[: sizes.repeats]
     yield Load(
         "del: the largest values", [[b"DEL", *large]], [[b"SET", key, bytes(sizes.value_bytes)] for key in large]
@@ -443,7 +437,7 @@ def _long_key_loads(sizes: Sizes) -> Iterator[Load]:
     yield Load("longest keys: KEYS", [[b"KEYS", b"*" + b"?a" * (sizes.name_bytes // 2 - 2) + b"b*"]], stored)
     script = b"for i = 1, ARGV[2] do redis.call('get', ARGV[1] .. i) end"
     head = b"{t}".ljust(sizes.long_key_bytes - 8, b"a")
-    yield Load("longest keys: made by a script", [[b"EVAL", script, b"1", b"{t}", head, b"%d" % sizes.call_keys]])
+    yield Load("longest keys: made by a script", [[b"EVAL", script, b"1", b"{t}", head, b"%d" % sizes.step_arguments]])
 
 
 def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:

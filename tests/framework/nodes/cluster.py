@@ -41,7 +41,7 @@ from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
+from raftcache.statemachine.operations import Get, LeaseOperation, Operation, OptimisticCommit, Put, SessionStamp
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -675,6 +675,8 @@ class InProcessCluster:
         """Submits one request at `node`."""
         key = getattr(operation, "key", None)
         slot = slot_in(getattr(operation, "namespace", 0), key) if key is not None and shard is None else Slot(-1)
+        if isinstance(operation, OptimisticCommit) and shard is None:
+            slot = operation.slot
         if isinstance(operation, LeaseOperation):
             slot = operation.check(CEILINGS)
         deadline_ns = node.clock.monotonic_ns() + timeout_ns

@@ -44,7 +44,7 @@ FastPathFunctions = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOpe
 """The functions `build` and `reply` of a `FastPath`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
-"""The most arguments of a command that the client's node handles in one step, such as BLPOP, WATCH or CONFIG SET."""
+"""The most arguments of a command that the client's node handles in one step, such as BLPOP, WATCH, SET or SORT."""
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
 """A placeholder for the slot of a pinned database, used on the client's node. FLUSHDB changes the real slot, so that is
@@ -258,7 +258,7 @@ class RedisCommand(Generic[AnyClient]):
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
         self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
         """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
-        self.limits_arguments: bool = (serve is not None and not serves_in_steps) or waits is not None
+        self.limits_arguments: bool = any([serve and not serves_in_steps, waits, reads_if, reads_any_key_if])
         """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
