@@ -6,7 +6,6 @@ split and merge are no part of the log's format. `docs/how-it-works/collections.
 
 - `elements`: reads the elements of a collection of any type.
 - `element_list`: a list in one tree.
-- `set_algebra`: the intersection, difference and union of sets.
 - `sorted_set`: members in the order of their scores, in two trees.
 - `field_map`: an unordered map in one tree. It is a hash, a set, or the members of a sorted set.
 - `stream`: entries in the order of their ids, in one tree.

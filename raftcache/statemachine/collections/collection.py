@@ -62,8 +62,8 @@ class Collection:
         fork.stored_footprint = self.stored_footprint
         return fork
 
-    def copy_to(self, copy: "Collection") -> Iterator[None]:
-        """Adds all elements to `copy`, a new collection of the same type, and yields after each page."""
+    def copy_to(self, copy: "Collection") -> None:
+        """Adds all elements to `copy`, a new collection of the same type."""
         copy.seed, copy.state = self.seed, self.state
         for at, tree in enumerate(self.trees):
             target = copy.trees[at]
@@ -73,7 +73,6 @@ class Collection:
             for keys, values in tree.chunks(0, tree.count):
                 for position, key in enumerate(keys):
                     target.insert_at(target.count, key, values[position])
-                yield
             target.move_to_pages()
 
     def encode_pages(self) -> Iterator[tuple[bytes, int, bytes]]:

@@ -54,13 +54,9 @@ class ElementList:
         else:
             self._tree.remove_range(first, first + hi - lo)
 
-    def remove_end(self, count: int, *, left: bool) -> Iterator[None]:
-        """Removes `count` elements from the left or the right end, and yields between the parts of a long removal."""
-        return self._tree.remove_end(count, first=left)
-
-    def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> Iterator[None]:
-        """Removes up to `count_max` elements that equal `element`, from the left or the right end on, and yields after
-        each page. Adjacent matches are removed as one range, so their pages are not rewritten.
+    def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> None:
+        """Removes up to `count_max` elements that equal `element`, from the left or the right end on.
+        Adjacent matches are removed as one range, so their pages are not rewritten.
         """
         distance = adjacent = 0
         while count_max and distance < self._tree.count:
@@ -73,5 +69,4 @@ class ElementList:
                     distance -= adjacent
                     adjacent = 0
                 distance += 1
-            yield
         self.remove_range(distance - adjacent, distance, left=left)

@@ -23,6 +23,9 @@ class PageSource:
         That function must change nothing.
         """
 
+    def pace(self) -> None:
+        """Notes the work of one search or removal in a tree. A long command may pause here."""
+
     def count_kept_page(self, size: int, items: int) -> None:
         """Charges the memory limit for a page that stays in memory, such as a branch of the tree. The page has about
         `size` bytes and `items` items.
@@ -34,7 +37,7 @@ class PageSource:
         raise NotImplementedError
 
     def count_added_bytes(self, size: int) -> None:
-        """Counts `size` bytes that the change adds to the log, such as those of a new element."""
+        """Counts `size` bytes that the change holds until it is logged, such as those of a new element."""
         raise NotImplementedError
 
 

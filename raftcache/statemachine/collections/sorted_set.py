@@ -21,7 +21,6 @@ _unpack_double: Final = Struct(">d").unpack
 _INVERTED: Final = bytes(range(255, -1, -1))
 """The table with which `bytes.translate` inverts all bits."""
 
-_REMOVALS_PER_STEP: Final = 8
 _PRELOADED_BYTES: Final = 4096
 """How many bytes of members a removal collects, so that their pages are requested together."""
 
@@ -106,8 +105,8 @@ class SortedSet:
         for keys, _ in self._order.chunks(lo, hi, reverse=reverse):
             yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
 
-    def remove_range(self, lo: int, hi: int) -> Iterator[None]:
-        """Removes the members with the ranks `[lo, hi)`. It yields after every few, because each may need a page."""
+    def remove_range(self, lo: int, hi: int) -> None:
+        """Removes the members with the ranks `[lo, hi)`."""
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])
             return
@@ -121,8 +120,6 @@ class SortedSet:
             for at, member in enumerate(members):
                 self._scores.preload(members, at)
                 self._scores.remove(member)
-                if not at % _REMOVALS_PER_STEP:
-                    yield
             members = []
         self._order.remove_range(lo, hi)
 

@@ -56,9 +56,9 @@ class EntryStream:
         if self._tree.remove(entry_id) is not None:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
-    def remove_oldest(self, count: int) -> Iterator[None]:
-        """Removes the first `count` entries, which must exist, in steps and without reading most of them."""
-        return self._tree.remove_end(count, first=True)
+    def remove_oldest(self, count: int) -> None:
+        """Removes the first `count` entries, which must exist, without reading most of them."""
+        self._tree.remove_range(0, count)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
         """Sets the stream's state, and stores it in the collection. No entry's id may be above `last_id`."""

@@ -43,13 +43,8 @@ told apart by reading the children, so that very long members cannot make branch
 _DIVIDE_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that the depth stays logarithmic even with long separator keys."""
 
-REMOVED_AT_ONCE_MAX: Final = 2048
-"""The most items that are removed as one range without pausing for the event loop."""
-
-_REMOVAL_STEPS_MAX: Final = 500
-"""The approximate maximum number of steps into which a long removal is split. Each step adds a few pages to the
-command's count of changed pages, so many small steps would inflate that count.
-"""
+_ITEM_MEMORY_BYTES: Final = 48
+"""The memory that a new item takes beyond its bytes: a `bytes` object, and its places in the lists of its leaf."""
 
 Item = tuple[bytes, bytes]
 """The key and the value of one item of a tree."""
@@ -160,17 +155,6 @@ class CountedTree:
             self.count -= hi - lo
             self._rebalance_top(0)
 
-    def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
-        """Removes the `first` or last `count` items, and yields between the steps of a long removal."""
-        step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
-        while count:
-            part = min(step, count)
-            lo = 0 if first else self.count - part
-            self.remove_range(lo, lo + part)
-            count -= part
-            if count:
-                yield
-
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[Chunk]:
         """Yields the items at the positions `[lo, hi)`, one leaf at a time, as new lists of keys and of values. With
         `reverse` they come from the last to the first. The tree must not change meanwhile.
@@ -205,6 +189,7 @@ class CountedTree:
 
     def _find_key(self, key: bytes) -> _ItemPosition:
         """Returns the place of the item with this key, or the place at which that item belongs."""
+        self._pager.source.pace()
         node = self._top
         path: list[int] = []
         while isinstance(node, Branch):
@@ -238,6 +223,7 @@ class CountedTree:
         will go on to the position `rank + ahead`.
         """
         assert 0 <= rank <= self.count, f"position {rank} of {self.count} items"
+        self._pager.source.pace()
         node, count = self._top, self.count
         path: list[int] = []
         while isinstance(node, Branch):
@@ -291,7 +277,7 @@ class CountedTree:
 
     def _insert(self, position: _ItemPosition, key: bytes, value: bytes) -> None:
         size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
-        self._pager.source.count_added_bytes(size)
+        self._pager.source.count_added_bytes(_ITEM_MEMORY_BYTES + size)
         branches, leaf = self._own_path(position, 1)
         leaf.keys.insert(position.at, key)
         leaf.values.insert(position.at, value)
@@ -357,6 +343,7 @@ class CountedTree:
 
     def _remove_below(self, node: TreeNode, lo: int, hi: int) -> None:
         """Removes the items at the positions `[lo, hi)` within the subtree of `node`, which must be owned."""
+        self._pager.source.pace()
         if isinstance(node, Leaf):
             node.remove(lo, hi)
             return
@@ -382,6 +369,7 @@ class CountedTree:
 
     def _free_below(self, branch: Branch, at: int) -> None:
         """Frees the page of the child of `branch` at position `at`, and all pages below it. It reads no leaf."""
+        self._pager.source.pace()
         if branch.level > 1 and branch.children[at] is None:
             self._pager.source.read_ahead(branch.pages, at, len(branch.pages) - 1)
         child = self._child(branch, at) if branch.level > 1 else branch.children[at]
@@ -539,8 +527,7 @@ def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
     """Returns whether the `right` half of a split tree node takes over the node's stored page, while the left half gets
     a new one. The aim is to write as few bytes as possible.
 
-    A large item always keeps its page. If it moved, inserting an item beside it would write both items, which may
-    exceed the size limit of a commit.
+    A large item always keeps its page, so that inserting an item beside it does not log it again.
     """
     if isinstance(left, Leaf) and len(left.stored) > 2 * page_bytes:
         stored: list[bytes] = decode_fields(left.stored)

@@ -11,20 +11,14 @@ import math
 import struct
 from typing import Final
 
-from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, STRINGS
-from raftcache.gateway.redis.protocol.replies import CommandError, refusal
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.statemachine.model.limits import INTEGER_MAX
-
-ELEMENTS_BYTES_MAX: Final = 512 << 10
-"""The most bytes of all elements of one PFADD. Hashing them takes about 40 ms."""
-MERGED_KEYS_MAX: Final = 400
-"""The most keys of one PFCOUNT or PFMERGE, which is enough for one for each day of a year."""
-SPARSE_BYTES_MAX: Final = 128 << 10
-"""The most bytes in the sparse encoding that one command decodes. Redis writes at most 3,000 for a key by default."""
 
 _INDEX_BITS: Final = 14
 _REGISTERS: Final = 1 << _INDEX_BITS
@@ -47,15 +41,20 @@ _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
 _SLOWDOWN: Final = 64
 """Hashing or decoding a byte in Python takes about this many times as long as scanning it in C."""
+_HASHED_WORDS: Final = 512
+"""How many words of an element are hashed without a pause."""
 
 
-def _hash(element: bytes) -> int:
+def _hash(element: bytes, meter: CostMeter) -> int:
     """Returns the MurmurHash64A of `element`, with the seed that Redis uses."""
     words = len(element) // 8
     state = _SEED ^ (len(element) * _MULTIPLIER & _WORD)
-    for word in struct.unpack_from(f"<{words}Q", element):
-        mixed = word * _MULTIPLIER & _WORD
-        state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _WORD
+    for at in range(0, words + 1, _HASHED_WORDS):
+        count = min(_HASHED_WORDS, words - at)
+        meter.count_scan(_SLOWDOWN * (32 + 8 * count))
+        for word in struct.unpack_from(f"<{count}Q", element, 8 * at):
+            mixed = word * _MULTIPLIER & _WORD
+            state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _WORD
     if tail := element[8 * words :]:
         state = (state ^ int.from_bytes(tail, "little")) * _MULTIPLIER & _WORD
     state = (state ^ state >> 47) * _MULTIPLIER & _WORD
@@ -109,17 +108,17 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
     """Returns the packed registers of the union of the HyperLogLogs under `keys`. With `counted`, the lookups count as
     keyspace hits or misses.
 
-    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` beyond `SPARSE_BYTES_MAX`.
+    Raises: `CommandError` if a value is no HyperLogLog.
     """
-    values = {key: value for key in keys if (value := view.value(key, counted=counted)) is not None}.values()
-    sparse_bytes = sum([len(value) for value in values if _is_sparse(value)])
-    if sparse_bytes > SPARSE_BYTES_MAX:
-        raise refusal(f"ERR the HyperLogLogs have more than {SPARSE_BYTES_MAX} bytes in the sparse encoding: use fewer")
-    view.meter.count_scan(_SLOWDOWN * sparse_bytes + 4 * _DENSE_BYTES * (len(values) + 1))
     even = odd = 0
-    for value in values:
-        body = value[len(_HEADER) :]
-        registers = _decode_sparse(body) if _is_sparse(value) else int.from_bytes(body, "little")
+    for key in paced(keys):
+        value = view.value(key, counted=counted)
+        if value is None:
+            continue
+        # A valid sparse encoding has at most two bytes for each register, so a longer one fails on this part of it.
+        body, is_sparse = value[len(_HEADER) : len(_HEADER) + 2 * _REGISTERS + 2], _is_sparse(value)
+        view.meter.count_scan(4 * _DENSE_BYTES + (_SLOWDOWN * len(body) if is_sparse else 0))
+        registers = _decode_sparse(body) if is_sparse else int.from_bytes(body, "little")
         even, odd = _maxima(even, registers & _EVEN), _maxima(odd, registers >> 6 & _EVEN)
     return (even | odd << 6).to_bytes(_DENSE_BYTES, "little")
 
@@ -174,13 +173,12 @@ def _tau(share: float) -> float:
 def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
     """Runs PFADD. Returns 1 if it has created or changed the HyperLogLog, and otherwise 0."""
     old = _union(view, [key], counted=False)
-    view.meter.count_scan(_SLOWDOWN * (sum(map(len, elements)) + 32 * len(elements)))
     dense = bytearray(old)
     for element in elements:
-        rest, index = divmod(_hash(element), _REGISTERS)
+        rest, index = divmod(_hash(element, view.meter), _REGISTERS)
         # The rank is the position of the lowest set bit, counted from 1.
         _raise_register(dense, index, (rest & -rest).bit_length() or _RANK_MAX)
-    if dense == old and view.get(key) is not None:
+    if dense == old and view.find(key) is not None:
         return 0
     view.put(key, _HEADER + dense)
     return 1
@@ -199,20 +197,8 @@ def _pfmerge(view: SlotView, keys: list[bytes]) -> object:
     return "OK"
 
 
-def _check_elements(limits: LimitsSection, key: bytes, elements: list[bytes]) -> None:
-    """Raises `InvalidRequest` if the elements of a PFADD have more than `ELEMENTS_BYTES_MAX` bytes."""
-    if sum(map(len, elements)) > ELEMENTS_BYTES_MAX:
-        raise refusal(f"ERR the elements of one PFADD may have at most {ELEMENTS_BYTES_MAX} bytes: split it")
-
-
-def _check_keys(limits: LimitsSection, keys: list[bytes]) -> None:
-    """Raises `InvalidRequest` if a PFCOUNT or PFMERGE has more than `MERGED_KEYS_MAX` keys."""
-    if len(keys) > MERGED_KEYS_MAX:
-        raise refusal(f"ERR one command may combine at most {MERGED_KEYS_MAX} HyperLogLogs: merge them in steps")
-
-
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("pfadd", "write denyoom fast", KEY + STRINGS.at_least(0), _pfadd, check=_check_elements),
-    RedisCommand("pfcount", "readonly", KEYS, _pfcount, check=_check_keys),
-    RedisCommand("pfmerge", "write denyoom", KEYS, _pfmerge, check=_check_keys, access="rw r"),
+    RedisCommand("pfadd", "write denyoom fast", KEY + STRINGS.at_least(0), _pfadd),
+    RedisCommand("pfcount", "readonly", KEYS, _pfcount),
+    RedisCommand("pfmerge", "write denyoom", KEYS, _pfmerge, access="rw r"),
 ]

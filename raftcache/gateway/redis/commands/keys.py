@@ -9,7 +9,8 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import MILLISECONDS, SECONDS, UNIX_MILLISECONDS, UNIX_SECONDS, TimeUnit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand, Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
@@ -28,12 +29,12 @@ _ENCODINGS: Final[dict[ValueType, bytes]] = {
 
 def _delete(view: SlotView, keys: list[bytes]) -> object:
     """Runs DEL or UNLINK, and returns how many keys were deleted."""
-    return sum([int(view.delete(key)) for key in keys])
+    return sum([int(view.delete(key)) for key in paced(keys)])
 
 
 def _exists(view: SlotView, keys: list[bytes]) -> object:
     """Runs EXISTS or TOUCH, and returns how many of the keys exist."""
-    return len([key for key in keys if view.find(key, counted=True) is not None])
+    return len([key for key in paced(keys) if view.find(key, counted=True) is not None])
 
 
 def _sum_replies(replies: list[bytes]) -> bytes:
@@ -122,7 +123,7 @@ def _rename(view: SlotView, key: bytes, destination: bytes) -> object:
 
 def _renamenx(view: SlotView, key: bytes, destination: bytes) -> object:
     """Runs RENAMENX. Returns 1, or 0 if `destination` exists. Raises: `CommandError` if `key` is absent."""
-    if view.get(key) is not None and view.find(destination) is not None:
+    if view.find(key) is not None and view.find(destination) is not None:
         return 0
     _rename(view, key, destination)
     return 1
@@ -137,7 +138,7 @@ def _check_copy(limits: LimitsSection, key: bytes, destination: bytes, options: 
         options.take()
 
 
-def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> Steps:
+def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> object:
     """Runs COPY, which also copies the TTL. Returns 0 if `key` is absent or `destination` exists without REPLACE."""
     replaces = False
     while options.accept(b"REPLACE"):
@@ -152,7 +153,7 @@ def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReade
         view.put(destination, item.value, _remaining_expiry(item))
         return 1
     copy = view.new_collection(item.value_type)
-    yield from item.collection.copy_to(copy)
+    item.collection.copy_to(copy)
     view.save(destination, copy, b"copy_to", _remaining_expiry(item))
     return 1
 

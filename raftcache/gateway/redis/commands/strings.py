@@ -104,8 +104,11 @@ def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
 
 def _mget(view: SlotView, keys: list[bytes]) -> object:
     """Runs MGET on keys of one slot. A key that is absent or holds a collection gets nil."""
-    items = [view.look_up(key) for key in keys]
-    return [None if item is None or item.collection is not None else item.value for item in items]
+    values: list[bytes | None] = []
+    for key in paced(keys):
+        item = view.look_up(key)
+        values.append(None if item is None or item.collection is not None else item.value)
+    return values
 
 
 def _join_values(replies: list[bytes]) -> bytes:
@@ -122,7 +125,7 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
-    if any(view.find(key) is not None for key in pairs[::2]):
+    if any(view.find(key) is not None for key in paced(pairs[::2])):
         return 0
     _mset(view, pairs)
     return 1

@@ -182,9 +182,9 @@ class RedisClient(ClientState):
         if tracking is not None:
             self.tracker.disable(tracking)
 
-    def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
+    def before_send(self, call: CommandCall, key_count: int) -> None:
         if self.tracking is not None:
-            self.tracker.before_send(self.tracking, command, arguments, key_count)
+            self.tracker.before_send(self.tracking, call, key_count)
 
     def refresh_access(self) -> bool:
         """Rechecks the client's credentials and its rights to its subscriptions, and disconnects it if they were
@@ -364,7 +364,7 @@ class RedisClient(ClientState):
             self._exclusive, pending.blocks = pending, True
             self.after_earlier(pending, partial(self._run_here, call, wait, pending))
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
-            self.before_send(command, call.arguments, 1)
+            self.before_send(call, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
             return self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)

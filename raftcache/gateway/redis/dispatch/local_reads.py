@@ -33,7 +33,7 @@ from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResu
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.time_budget import WorkBudget
 
-STEPS_MAX: Final = 64
+STEPS_MAX: Final = 16
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
 
 

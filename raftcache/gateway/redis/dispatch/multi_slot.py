@@ -87,7 +87,13 @@ class MultiSlotRequest:
         for call in self._calls:
             rule, step = _rule_of(call), call.command.key_positions[2]
             if rule is None:
-                self._client.before_send(call.command, call.arguments, len(call.keys))
+                if len(call.keys) <= AT_ONCE_MAX:
+                    self._client.before_send(call, len(call.keys))
+                else:
+                    for at in range(0, len(call.keys), AT_ONCE_MAX):
+                        some = CommandCall(call.command, call.arguments, call.keys[at : at + AT_ONCE_MAX])
+                        self._client.before_send(some, len(call.keys))
+                        yield
                 slot = call.slot_of(call.keys[0] if call.keys else anywhere)
                 self._add(parts, slot, call.command, call.arguments, call.size)
                 yield
@@ -95,7 +101,7 @@ class MultiSlotRequest:
             each = self._table.commands[rule.per_key_command]
             for at in range(1, len(call.arguments), step):
                 piece = [rule.per_key_command, *call.arguments[at : at + step]]
-                self._client.before_send(each, piece, len(call.keys))
+                self._client.before_send(CommandCall(each, piece, [piece[1]]), len(call.keys))
                 self._add(parts, call.slot_of(piece[1]), each, piece, 0)
                 yield
         self._awaited = len(parts)

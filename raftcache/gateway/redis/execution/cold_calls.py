@@ -1,6 +1,6 @@
 """Runs a command on a stack of its own, so that it can stop anywhere and go on in a later turn.
 
-A command with many arguments or keys runs so, and *pauses* now and then: in its `CostMeter`, and in loops over `paced`.
+A command that may take long runs so, and *pauses* now and then: in its `CostMeter`, and in loops over `paced`.
 
 So does a command that keeps waiting for the disk. At first its call leaves its batch, and begins again once the page is
 loaded, so that the slot's other calls go on. That takes quadratic time if each run finds just one more page. So after
@@ -8,7 +8,10 @@ loaded, so that the slot's other calls go on. That takes quadratic time if each 
 holds up its slot only after a conflict or under WATCH.
 """
 
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from types import GeneratorType
 from typing import Any, Final
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
@@ -27,18 +30,48 @@ class _CommandStack(greenlet):  # type: ignore[misc]
     """The stack of a command that may be suspended."""
 
 
+_idle = threading.local()
+"""Keeps a stack whose command has ended, because a new one takes ten times as long as a switch to this one."""
+
+
+def _serve(box: list[Any]) -> None:
+    """Replaces the function in `box` by its result, again and again. It keeps no reference to either."""
+    while True:
+        box.append(box.pop()())
+        getcurrent().parent.switch()
+
+
+def start(run: Callable[[], Any]) -> object:
+    """Calls `run` and returns its result. If `run` calls `pause`, it returns a generator that does the rest."""
+    stack = _idle.__dict__.pop("stack", None)
+    if stack is None:
+        box: list[Any] = []
+        stack = _CommandStack(partial(_serve, box))
+        stack.box = box
+    stack.parent = getcurrent()
+    stack.box.append(run)
+    stack.switch()
+    if not stack.box:
+        return _later_steps(stack)
+    _idle.stack = stack
+    return stack.box.pop()
+
+
+def _later_steps(stack: _CommandStack) -> Generator[None, None, object]:
+    while not stack.box:
+        yield
+        stack.switch()
+    return stack.box.pop()
+
+
 def suspendable(run: Callable[[], Any]) -> Generator[None, None, object]:
     """Calls `run` and returns its result. Yields whenever `run` calls `pause`."""
-    stack = _CommandStack(run)
-    result = stack.switch()
-    while not stack.dead:
-        yield
-        result = stack.switch()
-    return result
+    result = start(run)
+    return (yield from result) if isinstance(result, GeneratorType) else result
 
 
 def pause() -> bool:
-    """Stops the running command until its next step. Returns False at once unless it runs in `suspendable`."""
+    """Stops the running command until its next step. Returns False at once unless `start` has called it."""
     stack = getcurrent()
     if not isinstance(stack, _CommandStack) or stack.parent is None:
         return False

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftcache.errors import CollectionChanged, NotCached
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.gateway.redis.execution.limits import WORK_UNIT_BYTES, CostMeter
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.collections.pager import PageSource
 from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
@@ -84,12 +84,14 @@ class CollectionPages(PageSource):
         return False
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of about `size` bytes that stays in memory. Raises: `BatchTooLarge`, `Overloaded`."""
         self._meter.count_kept_page(size, items)
+
+    def pace(self) -> None:
+        if not self._is_preloading:
+            self._meter.pace(WORK_UNIT_BYTES // 2)
 
     def count_changed_page(self) -> None:
         self._meter.changed_pages += 1
 
     def count_added_bytes(self, size: int) -> None:
-        """Counts `size` bytes that the change adds to the log. Raises: `BatchTooLarge`, `Overloaded`."""
         self._meter.count_write(size, replaced=0)

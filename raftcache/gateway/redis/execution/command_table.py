@@ -4,16 +4,16 @@ A command on keys has a function `run`. It is the command's only implementation,
 scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
 parameters that the command declares (see `syntax`), and return a reply (see `replies`).
 
-A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` with many
-arguments or keys pauses in its `SlotView`, and in loops over `paced`. One that takes long with few arguments is a
-generator, or returns one. A `serve` that takes longer returns `Pacer.deferred_reply`.
+A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` pauses
+in its `SlotView`, its collections and its `ReplyBuilder`, and in loops over `paced`. It may also be a generator.
+A `serve` that takes longer returns `Pacer.deferred_reply`.
 """
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.execution.cold_calls import (
@@ -21,9 +21,8 @@ from raftcache.gateway.redis.execution.cold_calls import (
     UNPACED_ARGUMENTS_MAX,
     paced,
     run_steps,
-    suspendable,
+    start,
 )
-from raftcache.gateway.redis.execution.limits import WORK_UNIT_BYTES
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
@@ -135,8 +134,8 @@ class DeferredReply:
 
 @dataclass(slots=True)
 class SteppedReply:
-    """The return value of `CommandTable.run` for a command that may take long. The caller must run the generator
-    `steps`, which yields at least every 100 microseconds. The generator returns the reply or raises `CommandError`. No
+    """The return value of `CommandTable.run` for a command that has paused. The caller must run the generator
+    `steps`, which yields about every millisecond. The generator returns the reply or raises `CommandError`. No
     other command of the batch runs meanwhile.
     """
 
@@ -258,6 +257,8 @@ class RedisCommand(Generic[AnyClient]):
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
         self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
         """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
+        self.is_brief: bool = fast_path is not None or ("fast" in self.flags and self.arity > 0)
+        """Whether the command needs no pause, and so no stack of its own, if it has few arguments."""
         self.limits_arguments: bool = any([serve and not serves_in_steps, waits, reads_if, reads_any_key_if])
         """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
@@ -265,10 +266,6 @@ class RedisCommand(Generic[AnyClient]):
     def keys(self, arguments: list[bytes]) -> list[bytes]:
         """Returns the command's keys. Raises: `CommandError` if the arguments that locate them are invalid."""
         return self.parser.keys(arguments) if self._find_keys is None else self.parser.call(self._find_keys, arguments)
-
-    def is_long(self, arguments: list[bytes]) -> bool:
-        """Returns whether the command may need to pause, because it has many arguments, or several keys of any size."""
-        return len(arguments) > AT_ONCE_MAX or len(self.keys(arguments)) > UNPACED_ARGUMENTS_MAX
 
     def reads_its_keys(self, arguments: list[bytes]) -> bool:
         """Returns whether these arguments make a write-only command read its keys too, as SET's option GET does."""
@@ -358,13 +355,14 @@ class CommandTable:
             command = self.find(arguments)
             if command.run is None:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
-            view.meter.count_scan(WORK_UNIT_BYTES)
-            is_long = len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and command.is_long(arguments)
-            if (is_long or view.may_suspend) and command.needs is not RequiredRight.EVAL:
-                return SteppedReply(suspendable(partial(_run_with_pauses, command, view, arguments)))
-            reply: Any = _run(command, view, arguments)
+            view.meter.begin_command()
+            is_brief = command.is_brief and len(arguments) <= UNPACED_ARGUMENTS_MAX + 1 and not view.may_suspend
+            if is_brief or command.needs is RequiredRight.EVAL:
+                reply = _run(command, view, arguments)
+            else:
+                reply = start(partial(_run_with_pauses, command, view, arguments))
             # Compiled generators have no common class.
-            return SteppedReply(reply) if hasattr(reply, "__next__") else reply
+            return SteppedReply(cast(Steps, reply)) if hasattr(reply, "__next__") else reply
         except CommandError as error:
             return error
 

@@ -18,6 +18,8 @@ from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encod
 WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
 PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
+ELEMENT_WORK_BYTES: Final = 512
+"""The work of handling one element in memory, such as sorting or encoding it, in bytes of values."""
 KEY_BYTES: Final = 256
 """The memory that a call takes for each key that it reads or writes, beyond the key's bytes and its value."""
 KEPT_ITEM_BYTES: Final = 96
@@ -47,6 +49,11 @@ class CostMeter:
         self.held_bytes = request_bytes
         """The bytes that this meter has added to `Gateway.in_flight`."""
         gateway.in_flight.bytes += request_bytes
+
+    def begin_command(self) -> None:
+        """Counts a command. The work of earlier ones does not make it pause, because its caller may pause between them."""
+        self._unpaused_bytes = 0
+        self.count_scan(WORK_UNIT_BYTES)
 
     def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them."""

@@ -2,9 +2,9 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.command_table import CommandCall
 from raftcache.gateway.redis.protocol.replies import is_error
 from raftcache.gateway.redis.state.access import ClientAccess
 from raftcache.gateway.redis.state.client_socket import ClientSocket
@@ -141,7 +141,7 @@ class ClientState:
         """Returns whether a non-blocking command has been running since the monotonic time `time_ns` or earlier."""
         return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
 
-    def before_send(self, command: RedisCommand[Any], arguments: list[bytes], key_count: int) -> None:
+    def before_send(self, call: CommandCall, key_count: int) -> None:
         """Tells CLIENT TRACKING, if it is on, that a command on keys is about to be sent to its shard. The command may
         be one part of a larger one, such as an MGET. `key_count` is the number of keys in all parts.
         """

@@ -3,7 +3,7 @@
 Rules of this file:
 - A key enters the table before its read is sent, and the read is linearizable. So a live feed reports every change that
   the read has not seen. A key that is read while its feed is not live is invalidated right behind the reply.
-  So are very long keys, and those of a command with more keys than a slot accepts, which would fill the table.
+  So are very long keys, and those of a command with more than `STEP_ARGUMENTS_MAX` keys, which would fill the table.
 - A write through this node's Redis ports invalidates its keys with its reply, so that a client reads its own writes. That
   only saves time: the feed reports the write too. Keys that a script does not declare are left to the feed.
 - A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
@@ -19,6 +19,7 @@ from typing import Any, Final
 from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.execution.command_table import (
     STEP_ARGUMENTS_MAX,
+    CommandCall,
     CommandTable,
     RedisCommand,
     RequiredRight,
@@ -132,13 +133,12 @@ class Tracker:
         feed.readers[tracking] = None
         return feed.is_starting()
 
-    def before_send(
-        self, tracking: TrackingClient, command: RedisCommand[Any], arguments: list[bytes], key_count: int
-    ) -> None:
+    def before_send(self, tracking: TrackingClient, call: CommandCall, key_count: int) -> None:
         """Records the client as a reader of a tracked read's keys, before the read is sent to its shard.
 
-        A command such as MGET may be sent in parts. `key_count` is the number of keys in the whole command.
+        `call` may have only some keys of a command such as MGET. `key_count` is the number of keys in the whole command.
         """
+        command, arguments = call.command, call.arguments
         namespace, reads = tracking.client.namespace, "readonly" in command.flags or command.needs is RequiredRight.EVAL
         if not tracking.reader:
             return
@@ -149,7 +149,7 @@ class Tracker:
         feed = self._feed_of(namespace)
         feed.readers[tracking] = None
         reads_unnamed_keys = command.reads_any_key(arguments)
-        for name in command.keys(arguments):
+        for name in call.keys:
             key = namespace, name
             if reads_unnamed_keys or not feed.is_live or key_count > STEP_ARGUMENTS_MAX or len(name) > LONG_KEY_BYTES:
                 tracking.invalidate(key)
@@ -163,7 +163,8 @@ class Tracker:
         """Schedules the invalidation of the keys that `commands` have read. `ttl_ms` is the shortest of their TTLs."""
         if client in self.clients:
             steps = self._set_expiries(client.namespace, commands, ttl_ms)
-            (run_at_once if len(commands) <= AT_ONCE_MAX else self._env.pacer.start)(steps)
+            is_small = len(commands) <= AT_ONCE_MAX and sum(map(len, commands)) <= AT_ONCE_MAX
+            (run_at_once if is_small else self._env.pacer.start)(steps)
 
     def _set_expiries(self, namespace: str, commands: list[list[bytes]], ttl_ms: int) -> Steps:
         """Records in the table that the keys of `commands` expire in `ttl_ms`, and yields after each."""

@@ -5,7 +5,6 @@ import socket
 
 from redis import Redis
 
-from raftcache.gateway.redis.commands.hyperloglog import ELEMENTS_BYTES_MAX, MERGED_KEYS_MAX, SPARSE_BYTES_MAX
 from tests.framework.gateway.redis_comparison import Comparison
 from tests.framework.gateway.redis_servers import RedisServers
 
@@ -48,10 +47,15 @@ def test_other_strings_get_the_errors_of_redis(redis: socket.socket) -> None:
         both.check([b"SET", b"k", SPARSE_HEADER + codes], "PFCOUNT k", "PFMERGE {k}2 k", "MGET k {k}2")
 
 
-def test_the_work_of_a_command_is_bounded() -> None:
-    """Each limit has an error that says what to do, and a forged value with the highest registers has a count."""
+def test_long_elements_and_many_keys_are_counted_as_in_redis(redis: socket.socket) -> None:
+    """An element is hashed in parts, and a sparse encoding that is too long is damaged."""
+    both = Comparison(redis)
+    elements = [bytes(range(256)) * 32 + b"x" * extra for extra in (0, 7, 8)] + [bytes(600_000)]
+    both.check([b"PFADD", b"k", *elements], "PFADD {k}2 a", "PFCOUNT {k}2" + " k" * 500)
+    both.check([b"SET", b"{k}3", SPARSE_HEADER + bytes(200_000)], "PFCOUNT {k}3")
+
+
+def test_a_forged_value_with_the_highest_registers_has_a_count() -> None:
+    """The estimate would be infinite."""
     wire = RedisServers().connect()
-    assert "split it" in wire.call([b"PFADD", b"k", bytes(ELEMENTS_BYTES_MAX), b"a"])
-    assert "merge them in steps" in wire.call("PFCOUNT" + " k" * (MERGED_KEYS_MAX + 1))
-    assert "use fewer" in wire.pipeline([b"SET", b"k", SPARSE_HEADER + bytes(SPARSE_BYTES_MAX)], "PFCOUNT k")[1]
     assert 2**63 - 1 == wire.pipeline([b"SET", b"k", b"HYLL" + bytes(12) + b"\xff" * 12_288], "PFCOUNT k")[1]

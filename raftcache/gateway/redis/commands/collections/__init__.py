@@ -2,11 +2,12 @@
 
 A command gets its collection from `SlotView.collection`, which returns an empty one for an absent key. It checks all
 its arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
-something. A command whose work grows with its collection or its arguments is a generator.
+something. A long command pauses in its collections and its `ReplyBuilder`; a loop over arguments needs `paced`.
 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
 - `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
+- `set_algebra`: intersects, unites and subtracts sets.
 - `sorted_sets`: ZADD, ZRANGE, ZUNION and the other commands on sorted sets.
 - `streams`: XADD, XRANGE, XREAD and the other commands on streams.
 - `stream_arguments`: parses their ids and options.

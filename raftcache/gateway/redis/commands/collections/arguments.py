@@ -1,17 +1,14 @@
 """Declares and parses the arguments that the commands of several types of collections share."""
 
 import math
-from collections.abc import Generator
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_decimal
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, counted_keys, one, parse_integer, several
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.model.limits import INTEGER_MAX
-
-ELEMENTS_PER_STEP: Final = 8
-"""How many elements a long Redis command handles before it yields. Each element may cost a page read."""
 
 
 def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:
@@ -64,11 +61,9 @@ MPOP_KEYS: Final = counted_keys(read_keys)
 MPOP_COUNT: Final = several(0, _read_mpop_count, more=True)
 
 
-def first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, bytes | None]:
+def first_existing(view: SlotView, keys: list[bytes]) -> bytes | None:
     """Returns the first of `keys` that exists, whatever its type is, or None if none does."""
-    for at, key in enumerate(keys, 1):
-        if view.get(key) is not None:
+    for key in paced(keys):
+        if view.find(key) is not None:
             return key
-        if not at % ELEMENTS_PER_STEP:
-            yield
     return None

@@ -8,15 +8,16 @@ from decimal import Decimal
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import CURSOR, add_decimals, parse_decimal
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.replies import MAP, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.unordered import (
     random_fields,
     remove_named,
+    reply_for_each,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
@@ -49,24 +50,22 @@ def _hash_to_write(view: SlotView, key: bytes) -> FieldMap:
     return FieldMap(view.collection(key, ValueType.HASH))
 
 
-def _hset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> Steps:
+def _hset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
     """Runs HSET, which sets fields to values. Returns the number of new fields."""
     if len(pairs) % 2:
         raise wrong_arity(name)
     fields = _hash_to_write(view, key)
     before, names = fields.length(), pairs[::2]
-    for at, field in enumerate(names):
+    for at, field in enumerate(paced(names)):
         fields.preload(names, at)
         fields.put(field, pairs[2 * at + 1])
-        if not (at + 1) % ELEMENTS_PER_STEP:
-            yield
     view.save(key, fields.collection, b"hset")
     return fields.length() - before
 
 
-def _hmset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> Steps:
+def _hmset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
     """Runs HMSET, which is HSET with the reply OK."""
-    yield from _hset(view, key, pairs, name)
+    _hset(view, key, pairs, name)
     return "OK"
 
 
@@ -80,7 +79,7 @@ def _hsetnx(view: SlotView, key: bytes, field: bytes, value: bytes) -> object:
     return 1
 
 
-def _hdel(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _hdel(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs HDEL. Returns the number of fields that it has removed."""
     return remove_named(view, key, names, _hash_to_write(view, key), b"hdel")
 
@@ -114,14 +113,10 @@ def _hget(view: SlotView, key: bytes, field: bytes) -> object:
     return _hash_to_read(view, key).get(field)
 
 
-def _hmget(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _hmget(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs HMGET. Returns the values of the named fields in order, with nil for each absent one."""
-    fields, reply = _hash_to_read(view, key), ReplyBuilder(view)
-    for at in range(0, len(names), ELEMENTS_PER_STEP):
-        fields.preload(names, at)
-        reply.add([fields.get(field) for field in names[at : at + ELEMENTS_PER_STEP]])
-        yield
-    return reply.finish()
+    fields = _hash_to_read(view, key)
+    return reply_for_each(view, fields, names, fields.get)
 
 
 def _hexists(view: SlotView, key: bytes, field: bytes) -> object:
@@ -139,30 +134,28 @@ def _hlen(view: SlotView, key: bytes) -> object:
     return _hash_to_read(view, key).length()
 
 
-def _hgetall(view: SlotView, key: bytes) -> Steps:
+def _hgetall(view: SlotView, key: bytes) -> object:
     """Runs HGETALL, which returns all fields with their values."""
     reply = ReplyBuilder(view, MAP)
     for fields, values in _hash_to_read(view, key).chunks():
         reply.add_pairs(fields, values)
-        yield
     return reply.finish()
 
 
-def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> Steps:
+def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> object:
     """Runs HKEYS or HVALS, which return all fields or all values."""
     reply = ReplyBuilder(view)
     for fields, values in _hash_to_read(view, key).chunks():
         reply.add(values if of_values else fields)
-        yield
     return reply.finish()
 
 
-def _hrandfield(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
+def _hrandfield(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs HRANDFIELD, which returns random fields. A negative count allows a field to repeat."""
     return random_fields(view, key, options, ValueType.HASH, b"WITHVALUES", bytes)
 
 
-def _hscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:
+def _hscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> object:
     """Runs HSCAN. Returns the next cursor, and some fields with their values."""
     return scan_fields(view, key, cursor, options, ValueType.HASH, bytes)
 

@@ -3,12 +3,10 @@
 The functions of the blocking commands, such as BLPOP, make one attempt. The package `blocking` repeats them.
 """
 
-from collections.abc import Generator
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least
 from raftcache.gateway.redis.commands.collections.arguments import (
-    ELEMENTS_PER_STEP,
     MPOP_COUNT,
     MPOP_KEYS,
     TIMEOUT,
@@ -20,7 +18,8 @@ from raftcache.gateway.redis.commands.collections.arguments import (
 )
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps, Wait
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
@@ -40,14 +39,6 @@ from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, C
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.model.results import ValueType
 
-_REBUILD_RATIO_MIN: Final = 200
-_REBUILD_BYTES_MAX: Final = 1 << 20
-"""The most bytes of elements that LTRIM copies to a new list instead of trimming in place.
-
-Copying lets it drop the whole old list in constant time, while trimming logs 8 bytes for each removed page. It copies
-only if the list is `_REBUILD_RATIO_MIN` times as long as the part that it keeps.
-"""
-
 
 def _list_to_read(view: SlotView, key: bytes) -> ElementList:
     """Returns the list under `key`, which is empty if the key is absent, and counts a keyspace hit or miss."""
@@ -62,26 +53,15 @@ def _list_to_write(view: SlotView, key: bytes) -> ElementList:
 def _push(view: SlotView, key: bytes, added: list[bytes], left: bool) -> object:
     """Runs LPUSH or RPUSH, which add elements at one end. Returns the new length."""
     elements = _list_to_write(view, key)
-    if len(added) > 1:
-        return _push_many(view, key, added, elements, left=left)
-    elements.push(added[0], left=left)
+    for element in paced(added):
+        elements.push(element, left=left)
     view.save(key, elements.collection, b"lpush" if left else b"rpush")
     return elements.length()
 
 
 def _pushx(view: SlotView, key: bytes, added: list[bytes], left: bool) -> object:
     """Runs LPUSHX or RPUSHX, which push only if the list exists."""
-    return 0 if view.get(key) is None else _push(view, key, added, left)
-
-
-def _push_many(view: SlotView, key: bytes, added: list[bytes], elements: ElementList, *, left: bool) -> Steps:
-    """Adds `added` to one end of `elements`, the list under `key`, and returns the new length."""
-    for at, element in enumerate(added):
-        elements.push(element, left=left)
-        if not (at + 1) % ELEMENTS_PER_STEP:
-            yield
-    view.save(key, elements.collection, b"lpush" if left else b"rpush")
-    return elements.length()
+    return 0 if view.find(key) is None else _push(view, key, added, left)
 
 
 def _pop(view: SlotView, key: bytes, count: int | None, left: bool) -> object:
@@ -99,34 +79,30 @@ def _pop_one(view: SlotView, key: bytes, elements: ElementList, *, left: bool) -
     return element
 
 
-def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, left: bool) -> Steps:
+def _pop_many(view: SlotView, key: bytes, elements: ElementList, count: int, *, left: bool) -> object:
     """Removes up to `count` elements from one end of `elements`, the list under `key`, and returns them as an array."""
     reply = ReplyBuilder(view)
     for chunk in elements.chunks(0, min(count, elements.length()), left=left):
         reply.add(chunk)
-        yield
     if reply.count:
         elements.remove_range(0, reply.count, left=left)
         view.save(key, elements.collection, b"lpop" if left else b"rpop")
     return reply.finish()
 
 
-def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> Steps:
+def _bpop(view: SlotView, keys: list[bytes], timeout_ms: int, left: bool) -> object:
     """Runs one attempt of BLPOP or BRPOP. Returns the key of the first list that exists and its element, or nil."""
-    key = yield from first_existing(view, keys)
+    key = first_existing(view, keys)
     return NULL_ARRAY if key is None else [key, _pop_one(view, key, _list_to_write(view, key), left=left)]
 
 
-def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> Steps:
+def _mpop(view: SlotView, keys: list[bytes], left: bool, count: int) -> object:
     """Runs LMPOP. Returns the key of the first list that exists and up to `count` of its elements, or nil."""
-    key = yield from first_existing(view, keys)
-    if key is None:
-        return NULL_ARRAY
-    popped = yield from _pop_many(view, key, _list_to_write(view, key), count, left=left)
-    return [key, popped]
+    key = first_existing(view, keys)
+    return NULL_ARRAY if key is None else [key, _pop_many(view, key, _list_to_write(view, key), count, left=left)]
 
 
-def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count: int) -> Steps:
+def _blmpop(view: SlotView, timeout: bytes, keys: list[bytes], left: bool, count: int) -> object:
     """Runs BLMPOP once, without waiting. As in Redis, `timeout` is validated after the other arguments."""
     parse_timeout_seconds(timeout)
     return _mpop(view, keys, left, count)
@@ -178,74 +154,42 @@ def _lset(view: SlotView, key: bytes, index: bytes, element: bytes) -> object:
     return "OK"
 
 
-def _lrange(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
+def _lrange(view: SlotView, key: bytes, start: int, stop: int) -> object:
     """Runs LRANGE. Returns the elements between two indexes, both included."""
     elements, reply = _list_to_read(view, key), ReplyBuilder(view)
     lo, hi = rank_range(start, stop, elements.length())
     for chunk in elements.chunks(lo, hi):
         reply.add(chunk)
-        yield
     return reply.finish()
 
 
-def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> Steps:
+def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> object:
     """Runs LTRIM, which keeps only the elements between two indexes, both included."""
     elements = _list_to_write(view, key)
     length = elements.length()
     lo, hi = rank_range(start, stop, length)
     if lo == hi:
         view.delete(key)
-    elif (yield from _is_cheap_to_rebuild(view, elements, lo, hi)):
-        yield from _rebuild(view, key, elements, lo, hi)
     elif hi - lo < length:
-        yield from elements.remove_end(length - hi, left=False)
-        yield from elements.remove_end(lo, left=True)
+        elements.remove_range(hi, length)
+        elements.remove_range(0, lo)
         view.save(key, elements.collection, b"ltrim")
     return "OK"
 
 
-def _is_cheap_to_rebuild(view: SlotView, elements: ElementList, lo: int, hi: int) -> Generator[None, None, bool]:
-    """Returns whether LTRIM should copy the positions `[lo, hi)` of a stored list instead of trimming it in place."""
-    length = elements.length()
-    bytes_left = min(_REBUILD_BYTES_MAX, view.limits.transaction_bytes_max // 4)
-    estimate = (hi - lo) * elements.collection.stored_footprint // length
-    if length <= _REBUILD_RATIO_MIN * (hi - lo) or not 0 < estimate < _REBUILD_BYTES_MAX:
-        return False
-    # The kept elements may be far larger than the average.
-    for chunk in elements.chunks(lo, hi):
-        bytes_left -= sum([len(element) for element in chunk])
-        if bytes_left < 0:
-            return False
-        yield
-    return True
-
-
-def _rebuild(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: int) -> Generator[None, None, None]:
-    """Replaces `elements`, the list under `key`, with a copy of its slice `[lo, hi)`. The key keeps its TTL."""
-    item, kept = view.get(key), ElementList(view.new_collection(ValueType.LIST))
-    assert item is not None, "a list with elements has a key"
-    for chunk in elements.chunks(lo, hi):
-        for element in chunk:
-            kept.push(element, left=False)
-        yield
-    # The copy replaces the larger list, so a full disk must accept it.
-    kept.collection.stored_footprint = elements.collection.stored_footprint
-    view.save(key, kept.collection, b"ltrim", item.expiry)
-
-
-def _lrem(view: SlotView, key: bytes, count: int, element: bytes) -> Steps:
+def _lrem(view: SlotView, key: bytes, count: int, element: bytes) -> object:
     """Runs LREM, which removes the first `count` elements equal to a given one, the last ones if `count` is negative,
     or all if it is 0. Returns how many it has removed.
     """
     elements = _list_to_write(view, key)
     before = elements.length()
-    yield from elements.remove_equal(element, abs(count) or before, left=count >= 0)
+    elements.remove_equal(element, abs(count) or before, left=count >= 0)
     if elements.length() < before:
         view.save(key, elements.collection, b"lrem")
     return before - elements.length()
 
 
-def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: bytes) -> Steps:
+def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: bytes) -> object:
     """Runs LINSERT. Returns the new length, -1 if no element equals `pivot`, or 0 if the key is absent."""
     elements, position = _list_to_write(view, key), int(after)
     for chunk in elements.chunks(0, elements.length()):
@@ -254,15 +198,14 @@ def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: byt
             view.save(key, elements.collection, b"linsert")
             return elements.length()
         position += len(chunk)
-        yield
     return -1 if elements.length() else 0
 
 
-def _lpos(view: SlotView, key: bytes, element: bytes, options: ArgumentReader) -> Steps:
+def _lpos(view: SlotView, key: bytes, element: bytes, options: ArgumentReader) -> object:
     """Runs LPOS. Returns the index of the first element equal to a given one, or nil; with COUNT, an array of indexes.
     RANK says with which match to begin and from which end, and MAXLEN how many elements to compare.
     """
-    rank, count, compared_max = yield from _parse_lpos(options)
+    rank, count, compared_max = _parse_lpos(options)
     elements, reply = _list_to_read(view, key), ReplyBuilder(view)
     length, skipped, distance = elements.length(), abs(rank) - 1, 0
     for chunk in elements.chunks(0, min(compared_max or length, length), left=rank > 0):
@@ -276,11 +219,10 @@ def _lpos(view: SlotView, key: bytes, element: bytes, options: ArgumentReader) -
             if 0 < count == reply.count:
                 break
         distance += len(chunk)
-        yield
     return None if count < 0 else reply.finish()
 
 
-def _parse_lpos(options: ArgumentReader) -> Generator[None, None, tuple[int, int, int]]:
+def _parse_lpos(options: ArgumentReader) -> tuple[int, int, int]:
     """Returns the options RANK, COUNT and MAXLEN of LPOS, which are 1, -1 and 0 if absent. Raises: `CommandError`."""
     rank, count, compared_max = 1, -1, 0
     while options.left():
@@ -297,8 +239,6 @@ def _parse_lpos(options: ArgumentReader) -> Generator[None, None, tuple[int, int
             compared_max = parse_at_least(options.take(), 0, "ERR MAXLEN can't be negative")
         else:
             raise CommandError(SYNTAX_ERROR)
-        if options.left() > 64:
-            yield
     return rank, count, compared_max
 
 

@@ -5,6 +5,7 @@ loop.
 from io import BytesIO
 from typing import Any, Final
 
+from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES, check_reply_bytes
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
 from raftcache.statemachine.collections.nodes import interleave
@@ -30,13 +31,15 @@ class ReplyBuilder:
         self._data = BytesIO()
 
     def add(self, elements: list[Any]) -> None:
-        """Appends `elements`, each of which may be any reply, such as a byte string, a float or a list."""
+        """Appends `elements`, each of which may be any reply, such as a byte string, a float or a list. It may pause."""
         protocol = self._view.protocol
         self._view.meter.count_read(size := encoded_bytes(elements))
         data = b"".join([encode(element, protocol) for element in elements])
         self._view.meter.release_read(size - len(data))
         self._data.write(data)
         self.count += len(elements)
+        check_reply_bytes(self._data.tell(), self._view.limits.batch_reply_bytes_max)
+        self._view.meter.pace(len(data) + ELEMENT_WORK_BYTES * len(elements))
 
     def add_pairs(self, firsts: list[Any], seconds: list[Any]) -> None:
         """Appends pairs, such as members with their scores. They are nested in a RESP3 array, and otherwise flattened."""

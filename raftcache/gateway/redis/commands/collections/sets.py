@@ -3,27 +3,28 @@
 Redis promises no order of members, but returns a small set of integers sorted, and programs rely on that. So do these.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.commands.arguments import CURSOR, parse_at_least
 from raftcache.gateway.redis.commands.collections.arguments import (
-    ELEMENTS_PER_STEP,
     parse_negatable,
     parse_pop_count,
     read_keys,
 )
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, SET, ReplyBuilder
+from raftcache.gateway.redis.commands.collections.set_algebra import difference, intersection, union
 from raftcache.gateway.redis.commands.collections.unordered import (
     SORTED_INTEGERS_MAX,
     are_integers,
     random_chunks,
     remove_named,
+    reply_for_each,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
@@ -41,34 +42,12 @@ from raftcache.gateway.redis.execution.syntax import (
     optional,
 )
 from raftcache.statemachine.collections.field_map import FieldMap
-from raftcache.statemachine.collections.set_algebra import BlockMemory, difference, intersection, union
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
-_Combine = Callable[[list[FieldMap], BlockMemory], Iterator[list[bytes]]]
+_Combine = Callable[[list[FieldMap], CostMeter], Iterator[list[bytes]]]
 """A function that yields the intersection, union or difference of sets, a few members at a time."""
-
-
-class _MeteredMemory(BlockMemory):
-    """Charges `meter` for the members that a set operation keeps in memory, so that the commands' memory limits apply."""
-
-    def __init__(self, meter: CostMeter) -> None:
-        self._meter = meter
-        self.held_bytes = 0
-
-    def block_bytes_max(self) -> int:
-        """Returns half of the memory that the commands may still use. The other half is for their reply."""
-        return self._meter.read_bytes_left() // 2
-
-    def hold(self, size: int) -> None:
-        """Counts `size` more bytes as held, or fewer if it is negative. Raises: `BatchTooLarge`, `Overloaded`."""
-        if size > self._meter.read_bytes_left():
-            raise BatchTooLarge(
-                "combining these sets takes more memory than limits.redis_call_bytes_max allows: read them with SSCAN"
-            )
-        self._meter.count_read(size)
-        self.held_bytes += size
 
 
 def _set_to_read(view: SlotView, key: bytes) -> FieldMap:
@@ -87,7 +66,7 @@ def _members_in(chunks: Iterator[Chunk]) -> Iterator[list[bytes]]:
         yield members
 
 
-def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET) -> Steps:
+def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET) -> object:
     """Returns a reply of the RESP type `kind` with the members in `parts`. A small set of integers is sorted."""
     reply = ReplyBuilder(view, kind)
     integers: list[bytes] = []
@@ -97,7 +76,6 @@ def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET)
         elif members:
             reply.add(integers + members)
             integers = []
-        yield
     reply.add(sorted(integers, key=int))
     return reply.finish()
 
@@ -105,26 +83,24 @@ def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET)
 # --- One set ----------------------------------------------------------------------------------------------------------
 
 
-def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> Steps:
+def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> object:
     """Runs SADD, which adds members. Returns the number of those that are new."""
     members = _set_to_write(view, key)
     before = members.length()
-    for at, member in enumerate(added):
+    for at, member in enumerate(paced(added)):
         members.preload(added, at)
         members.put(member, b"")
-        if not (at + 1) % ELEMENTS_PER_STEP:
-            yield
     if members.length() > before:
         view.save(key, members.collection, b"sadd")
     return members.length() - before
 
 
-def _srem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _srem(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs SREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, _set_to_write(view, key), b"srem")
 
 
-def _spop(view: SlotView, key: bytes, wanted: int | None) -> Steps:
+def _spop(view: SlotView, key: bytes, wanted: int | None) -> object:
     """Runs SPOP, which removes random members. Without a count it returns one member or nil, and with one a set."""
     members = _set_to_write(view, key)
     count = min(1 if wanted is None else wanted, members.length())
@@ -132,7 +108,7 @@ def _spop(view: SlotView, key: bytes, wanted: int | None) -> Steps:
     if wanted is None:
         reply = _pop(view, members) if count else None
     elif count == members.length():
-        reply = yield from _reply_with(view, _members_in(members.chunks()))
+        reply = _reply_with(view, _members_in(members.chunks()))
         if count:
             view.delete(key)
         return reply
@@ -143,10 +119,8 @@ def _spop(view: SlotView, key: bytes, wanted: int | None) -> Steps:
             for names, _ in random_chunks(view, members, min(LOOKUPS_AT_ONCE, count - popped.count)):
                 popped.add(names)
                 chosen += names
-                yield
             for member in chosen:
                 members.remove(member)
-                yield
         reply = popped.finish()
     if count:
         view.save(key, members.collection, b"spop")
@@ -170,36 +144,31 @@ def _sismember(view: SlotView, key: bytes, member: bytes) -> object:
     return int(_set_to_read(view, key).get(member) is not None)
 
 
-def _smismember(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _smismember(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs SMISMEMBER. Returns for each argument 1 if the set has it as a member, and otherwise 0."""
-    members, reply = _set_to_read(view, key), ReplyBuilder(view)
-    for at in range(0, len(names), ELEMENTS_PER_STEP):
-        members.preload(names, at)
-        reply.add([int(members.get(member) is not None) for member in names[at : at + ELEMENTS_PER_STEP]])
-        yield
-    return reply.finish()
+    members = _set_to_read(view, key)
+    return reply_for_each(view, members, names, lambda member: int(members.get(member) is not None))
 
 
-def _smembers(view: SlotView, key: bytes) -> Steps:
+def _smembers(view: SlotView, key: bytes) -> object:
     """Runs SMEMBERS. Returns all members."""
     return _reply_with(view, _members_in(_set_to_read(view, key).chunks()))
 
 
-def _srandmember(view: SlotView, key: bytes, count: int | None) -> Steps:
+def _srandmember(view: SlotView, key: bytes, count: int | None) -> object:
     """Runs SRANDMEMBER, which returns random members. A negative count allows a member to repeat."""
     members = _set_to_read(view, key)
     if count is None:
         return members.item_at(view.random.randrange(members.length()))[0] if members.length() else None
     if count >= members.length():
-        return (yield from _reply_with(view, _members_in(members.chunks()), ARRAY))
+        return _reply_with(view, _members_in(members.chunks()), ARRAY)
     reply = ReplyBuilder(view)
     for chosen, _ in random_chunks(view, members, count):
         reply.add(chosen)
-        yield
     return reply.finish()
 
 
-def _sscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:
+def _sscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> object:
     """Runs SSCAN. Returns the next cursor and some members."""
     return scan_fields(view, key, cursor, options, ValueType.SET, None)
 
@@ -223,56 +192,42 @@ def _smove(view: SlotView, key: bytes, destination: bytes, member: bytes) -> obj
     return 1
 
 
-def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, list[FieldMap]]:
+def _sets_to_read(view: SlotView, keys: list[bytes]) -> list[FieldMap]:
     """Returns the sets stored at `keys`, in order, and skips duplicate keys. One duplicate of the first key is kept,
     because `SDIFF a a` differs from `SDIFF a`.
     """
     sets = [_set_to_read(view, keys[0])]
     seen: set[bytes] = set()
-    for key in keys[1:]:
+    for key in paced(keys[1:]):
         if key not in seen:
             seen.add(key)
             sets.append(_set_to_read(view, key))
-        yield
     return sets
 
 
-def _combine(view: SlotView, keys: list[bytes], combine: _Combine) -> Steps:
+def _combine(view: SlotView, keys: list[bytes], combine: _Combine) -> object:
     """Runs SINTER, SUNION or SDIFF, which return the members that are in all sets, in any, or only in the first."""
-    sets = yield from _sets_to_read(view, keys)
-    return (yield from _reply_with(view, combine(sets, _MeteredMemory(view.meter))))
+    return _reply_with(view, combine(_sets_to_read(view, keys), view.meter))
 
 
-def _combine_and_store(view: SlotView, destination: bytes, keys: list[bytes], combine: _Combine, name: str) -> Steps:
+def _combine_and_store(view: SlotView, destination: bytes, keys: list[bytes], combine: _Combine, name: str) -> object:
     """Runs SINTERSTORE, SUNIONSTORE or SDIFFSTORE. Returns the size of the result, which replaces `destination`."""
-    sets = yield from _sets_to_read(view, keys)
+    sets = _sets_to_read(view, keys)
     result = FieldMap(view.new_collection(ValueType.SET))
-    for members in combine(sets, _MeteredMemory(view.meter)):
+    for members in combine(sets, view.meter):
         for member in members:
             result.put(member, b"")
-            if not result.length() % ELEMENTS_PER_STEP:
-                yield
-        yield
     view.save(destination, result.collection, name.encode())
     return result.length()
 
 
-def _sintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> Steps:
+def _sintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> object:
     """Runs SINTERCARD. Returns the size of the sets' intersection, capped at LIMIT. A LIMIT of 0 means no cap."""
     limit = 0
     while options.accept(b"LIMIT"):
         limit = parse_at_least(options.take(), 0, "ERR LIMIT can't be negative")
-        yield
     options.finish()
-    sets = yield from _sets_to_read(view, keys)
-    count, memory = 0, _MeteredMemory(view.meter)
-    for members in intersection(sets, memory, limit):
-        count += len(members)
-        if 0 < limit <= count:
-            view.meter.release_read(memory.held_bytes)
-            return limit
-        yield
-    return count
+    return sum([len(members) for members in intersection(_sets_to_read(view, keys), view.meter, limit)])
 
 
 _INTER: Final[Syntax[_Combine]] = fixed(combine=intersection)

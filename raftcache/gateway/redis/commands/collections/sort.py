@@ -7,17 +7,16 @@ to read every key.
 Caveat: ALPHA compares bytes, as Redis does in the locale `C`.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Final
 
-from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import SCORE_BYTES_MAX, parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import (
@@ -80,7 +79,7 @@ def _operands_of(reader: ArgumentReader, wanted: tuple[bytes, ...]) -> Iterator[
                 yield from operands
 
 
-def _parse_options(reader: ArgumentReader, may_store: bool) -> Generator[None, None, _SortOptions]:
+def _parse_options(reader: ArgumentReader, may_store: bool) -> _SortOptions:
     """Returns the options of SORT or SORT_RO. Raises: `CommandError`."""
     options = _SortOptions()
     while reader.left():
@@ -101,7 +100,6 @@ def _parse_options(reader: ArgumentReader, may_store: bool) -> Generator[None, N
             options.store = reader.take()
         else:
             raise CommandError(SYNTAX_ERROR)
-        yield
     return options
 
 
@@ -115,9 +113,9 @@ def _has_pattern(key: bytes, reader: ArgumentReader, may_store: bool) -> bool:
     return any(b"*" in pattern for pattern in _operands_of(reader, (b"BY", b"GET")))
 
 
-def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -> Steps:
+def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -> object:
     """Runs SORT or SORT_RO. With STORE, the result is stored as a list, and its length is returned."""
-    options = yield from _parse_options(reader, may_store)
+    options = _parse_options(reader, may_store)
     if not is_pinned(view.call.namespace) and options.has_pattern:
         raise refusal(f"ERR BY and GET patterns of SORT may name keys of other slots. {SHARDED_HINT}")
     item = view.look_up(key)
@@ -140,9 +138,6 @@ def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -
                     reply.add([value])
                 else:
                     stored.push(value or b"", left=False)
-                if not (reply.count + stored.length()) % ELEMENTS_PER_STEP:
-                    yield
-        yield
     if options.store is None:
         return reply.finish()
     view.save(options.store, stored.collection, b"sortstore")
@@ -166,10 +161,8 @@ def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[
 
 
 def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, hi: int) -> Iterator[list[bytes]]:
-    """Sorts `source`, and yields the elements at the positions `[lo, hi)` of the result. It also yields empty lists, so
-    that the caller can pause. It uses heapsort, because `list.sort` cannot pause.
-
-    Raises: `CommandError` if a weight is not a number; `BatchTooLarge` if the elements do not fit into memory.
+    """Sorts `source`, and yields the elements at the positions `[lo, hi)` of the result. It uses heapsort, because
+    `list.sort` cannot pause. Raises: `CommandError` if a weight is not a number.
     """
     heap: list[_Weighted] = []
     held_bytes = 0
@@ -178,31 +171,27 @@ def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, 
             for element in elements:
                 weight = _weight_of(view, element, options)
                 size = ELEMENT_OVERHEAD_BYTES + len(element) + (len(weight) if isinstance(weight, bytes) else 0)
-                if size > view.meter.read_bytes_left():
-                    raise BatchTooLarge("sorting this key takes more memory than limits.redis_call_bytes_max allows")
                 view.meter.count_read(size)
                 view.meter.count_scan(LOOKUP_COST_BYTES + size)
                 held_bytes += size
                 heappush(heap, (weight, element))
-                if not len(heap) % ELEMENTS_PER_STEP:
-                    yield []
     except CommandError:
         view.meter.release_read(held_bytes)
         raise
     first, end = (len(heap) - hi, len(heap) - lo) if options.descending else (lo, hi)
     selected: list[bytes] = []
-    for position in range(end):
-        element = heappop(heap)[1]
-        if position >= first:
+    for position in range(len(heap)):
+        # The elements behind the selected ones need no order, but freeing them at once would take long.
+        element = (heappop(heap) if position < end else heap.pop())[1]
+        view.meter.pace(4 * ELEMENT_WORK_BYTES + len(element))
+        if first <= position < end:
             selected.append(element)
-        if not position % ELEMENTS_PER_STEP:
-            yield []
     # The selected elements move into the reply or the stored list, which count them again.
     view.meter.release_read(held_bytes)
     if not options.descending:
         selected.reverse()
     while selected:
-        yield [selected.pop() for _ in range(min(ELEMENTS_PER_STEP, len(selected)))]
+        yield [selected.pop()]
 
 
 def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float | bytes:

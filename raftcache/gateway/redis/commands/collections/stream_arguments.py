@@ -7,16 +7,14 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import ValueTooLarge
 from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
 
 ID_PARTS: Final = Struct(">QQ")
 """The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
 ID_PART_MAX: Final = (1 << 64) - 1
-
-READ_STREAMS_MAX: Final = 1000
-"""The most streams of one XREAD, which looks up all of them in one step. That takes about 20 ms."""
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
@@ -124,9 +122,9 @@ def _parse_amount(argument: bytes, option: str) -> int:
 
 def check_entry(limits: LimitsSection, key: bytes, options: ArgumentReader) -> None:
     """Raises `ValueTooLarge` if the fields and values of an XADD together exceed `limits.value_bytes_max`."""
-    if sum(map(len, options.arguments)) > limits.value_bytes_max:
+    if sum(map(len, paced(options.arguments))) > limits.value_bytes_max:
         AddOptions(options, adds=True)
-        size = sum(map(len, options.rest()))
+        size = sum(map(len, paced(options.rest())))
         if size > limits.value_bytes_max:
             raise ValueTooLarge(
                 f"the fields and values of the stream entry have {size} bytes together; limits.value_bytes_max allows "
@@ -164,13 +162,8 @@ class ReadOptions:
 def keys_of_xread(options: ArgumentReader) -> list[bytes]:
     """Returns the keys of an XREAD, or an empty list if its options are invalid. As in Redis, the command then fails
     only when it runs.
-
-    Raises: `InvalidRequest` if it has more than `READ_STREAMS_MAX` keys.
     """
     try:
-        keys = ReadOptions(options).keys
+        return ReadOptions(options).keys
     except CommandError:
         return []
-    if len(keys) > READ_STREAMS_MAX:
-        raise refusal(f"ERR XREAD may name at most {READ_STREAMS_MAX} streams: split it")
-    return keys

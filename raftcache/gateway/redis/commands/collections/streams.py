@@ -3,10 +3,8 @@
 Caveat: there are no consumer groups.
 """
 
-from collections.abc import Generator
-from typing import Final
+from typing import Any, Final
 
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, MAP, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.stream_arguments import (
     ID_PARTS,
@@ -19,7 +17,8 @@ from raftcache.gateway.redis.commands.collections.stream_arguments import (
     shifted_id,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Steps, Wait
+from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX, paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,
@@ -58,7 +57,7 @@ def _stream_to_write(view: SlotView, key: bytes) -> EntryStream:
 
 def _existing_stream(view: SlotView, key: bytes) -> EntryStream:
     """Returns the stream under `key`. Raises: `CommandError` if the key is absent."""
-    if view.get(key) is None:
+    if view.find(key) is None:
         raise CommandError("ERR no such key")
     return _stream_to_write(view, key)
 
@@ -71,14 +70,14 @@ def _xadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
         raise wrong_arity("xadd")
     if options.has_sequence and options.new_id == ZERO_ID:
         raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
-    if not options.creates and view.get(key) is None:
+    if not options.creates and view.find(key) is None:
         return None
     stream = _stream_to_write(view, key)
     entry_id = _next_id(stream.last_id, options, view.now_ms)
     stream.append(entry_id, fields)
     view.save(key, stream.collection, b"xadd")
-    count = _trimmed_count(stream, options)
-    return _trim(view, key, stream, count, format_id(entry_id)) if count else format_id(entry_id)
+    _trim(view, key, stream, options)
+    return format_id(entry_id)
 
 
 def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
@@ -111,35 +110,28 @@ def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
     return count
 
 
-def _trim(view: SlotView, key: bytes, stream: EntryStream, count: int, reply: object) -> Steps:
-    """Removes the oldest `count` entries of the `stream` under `key`, and then returns `reply`."""
-    yield from stream.remove_oldest(count)
-    view.save(key, stream.collection, b"xtrim")
-    return reply
+def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) -> int:
+    """Removes the oldest entries of the `stream` under `key` as `options` say, and returns their number."""
+    if count := _trimmed_count(stream, options):
+        stream.remove_oldest(count)
+        view.save(key, stream.collection, b"xtrim")
+    return count
 
 
 def _xtrim(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     """Runs XTRIM, which removes the oldest entries. Returns their number."""
     options, stream = AddOptions(reader, adds=False), _stream_to_write(view, key)
-    count = _trimmed_count(stream, options)
-    return _trim(view, key, stream, count, count) if count else 0
+    return _trim(view, key, stream, options)
 
 
-def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> Steps:
+def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> object:
     """Runs XDEL, which removes entries by their ids. Returns the number of entries that it has removed."""
-    if view.get(key) is None:
+    if view.find(key) is None:
         return 0
     stream = _stream_to_write(view, key)
     before = stream.length()
-    ids: list[bytes] = []
-    for given in given_ids:
-        ids.append(parse_id(given))
-        if not len(ids) % (8 * ELEMENTS_PER_STEP):
-            yield
-    for done, entry_id in enumerate(ids, 1):
+    for entry_id in [parse_id(given) for given in paced(given_ids)]:
         stream.remove(entry_id)
-        if not done % ELEMENTS_PER_STEP:
-            yield
     if stream.length() < before:
         view.save(key, stream.collection, b"xdel")
     return before - stream.length()
@@ -172,23 +164,22 @@ def _xlen(view: SlotView, key: bytes) -> object:
     return _stream_to_read(view, key).length()
 
 
-def _shown(entry: StreamEntry) -> list[object]:
+def _shown(view: SlotView, entry: StreamEntry) -> list[object]:
     """Returns a stream entry in the form of a reply: its id as text, and the array of its fields and values."""
-    return [format_id(entry[0]), entry[1]]
+    fields: list[Any] = entry[1]
+    shown = fields if len(fields) <= AT_ONCE_MAX else view.meter.encode_array(fields, view.protocol)
+    return [format_id(entry[0]), shown]
 
 
-def _entries(
-    view: SlotView, stream: EntryStream, lo: int, hi: int, *, reverse: bool = False
-) -> Generator[None, None, EncodedReply]:
+def _entries(view: SlotView, stream: EntryStream, lo: int, hi: int, *, reverse: bool = False) -> EncodedReply:
     """Returns the reply with the entries at the positions `[lo, hi)` of `stream`, newest first if `reverse`."""
     reply = ReplyBuilder(view)
     for entries in stream.chunks(lo, hi, reverse=reverse):
-        reply.add([_shown(entry) for entry in entries])
-        yield
+        reply.add([_shown(view, entry) for entry in entries])
     return reply.finish()
 
 
-def _xrange(view: SlotView, key: bytes, start: bytes, end: bytes, options: ArgumentReader, reverse: bool) -> Steps:
+def _xrange(view: SlotView, key: bytes, start: bytes, end: bytes, options: ArgumentReader, reverse: bool) -> object:
     """Runs XRANGE or XREVRANGE, which return the entries between two ids, from the oldest or from the newest."""
     first, last = parse_interval(end, start) if reverse else parse_interval(start, end)
     count = -1
@@ -196,12 +187,12 @@ def _xrange(view: SlotView, key: bytes, start: bytes, end: bytes, options: Argum
         count = max(0, options.integer())
     options.finish()
     stream = _stream_to_read(view, key)
-    if not count and view.get(key) is not None:
+    if not count and view.find(key) is not None:
         return NULL_ARRAY
     lo, hi = stream.count_below(first), stream.count_up_to(last)
     if 0 <= count < hi - lo:
         lo, hi = (hi - count, hi) if reverse else (lo, lo + count)
-    return (yield from _entries(view, stream, lo, hi, reverse=reverse))
+    return _entries(view, stream, lo, hi, reverse=reverse)
 
 
 def _with_last_ids(view: SlotView, options: ReadOptions) -> list[bytes]:
@@ -211,7 +202,7 @@ def _with_last_ids(view: SlotView, options: ReadOptions) -> list[bytes]:
     Raises: `CommandError` if an id is invalid, or a key holds no stream.
     """
     resolved = options.ids.copy()
-    for at, key in enumerate(options.keys):
+    for at, key in enumerate(paced(options.keys)):
         stream = _stream_to_write(view, key)
         if resolved[at] == b"$":
             resolved[at] = format_id(stream.last_id)
@@ -224,18 +215,17 @@ def _with_last_ids(view: SlotView, options: ReadOptions) -> list[bytes]:
     return resolved
 
 
-def _xread(view: SlotView, reader: ArgumentReader) -> Steps:
+def _xread(view: SlotView, reader: ArgumentReader) -> object:
     """Runs XREAD once, without waiting. Returns each stream's entries above its given id, or nil if there are none."""
     options = ReadOptions(reader)
     resolved = _with_last_ids(view, options)
     reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
-    for at, key in enumerate(options.keys):
+    for at, key in enumerate(paced(options.keys)):
         stream = _stream_to_read(view, key)
         lo, hi = stream.count_up_to(parse_id(resolved[at])), stream.length()
         if lo < hi:
-            entries = yield from _entries(view, stream, lo, min(hi, lo + (options.count or hi)))
+            entries = _entries(view, stream, lo, min(hi, lo + (options.count or hi)))
             reply.add([key, entries] if view.protocol == 3 else [[key, entries]])
-        yield
     if options.block_ms >= 0 and not reply.count:
         view.wait_for_writes(resolved)
     return reply.finish() if reply.count else NULL_ARRAY
@@ -247,7 +237,7 @@ def _xread_waits(options: ArgumentReader) -> Wait | None:
     return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 
 
-def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
+def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs XINFO STREAM. There is no radix tree here, so its reported size assumes one node per 100 entries."""
     stream, full = _existing_stream(view, key), options.accept(b"FULL")
     count = options.integer() if full and options.left() == 2 and options.accept(b"COUNT") else -1
@@ -265,12 +255,12 @@ def _xinfo_stream(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
         b"recorded-first-entry-id": format_id(stream.entry_at(0)[0] if length else ZERO_ID),
     }
     if full:
-        entries = yield from _entries(view, stream, 0, min(length, 10 if count < 0 else count or length))
+        entries = _entries(view, stream, 0, min(length, 10 if count < 0 else count or length))
         info[b"entries"], info[b"groups"] = entries, []
     else:
         info[b"groups"] = 0
-        info[b"first-entry"] = _shown(stream.entry_at(0)) if length else None
-        info[b"last-entry"] = _shown(stream.entry_at(length - 1)) if length else None
+        info[b"first-entry"] = _shown(view, stream.entry_at(0)) if length else None
+        info[b"last-entry"] = _shown(view, stream.entry_at(length - 1)) if length else None
     return info
 
 

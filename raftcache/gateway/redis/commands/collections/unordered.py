@@ -1,18 +1,19 @@
 """What the commands on hashes, sets and sorted sets share, because all three keep their elements in a `FieldMap`:
-removing named elements, scanning with a cursor, and choosing elements at random.
+finding and removing named elements, scanning with a cursor, and choosing elements at random.
 """
 
 from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import Any, Final
 
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, parse_negatable
+from raftcache.gateway.redis.commands.collections.arguments import parse_negatable
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
-from raftcache.gateway.redis.execution.command_table import Steps
+from raftcache.gateway.redis.execution.cold_calls import paced, run_steps
+from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
@@ -26,10 +27,8 @@ SCAN_COUNT_MAX: Final = 1000
 SCAN_BYTES_MAX: Final = 4 << 20
 """A SCAN command on a collection returns early once it has read this many bytes of elements, whatever its COUNT is."""
 
-MATCHED_BYTES_MAX: Final = 1 << 24
-"""The limit on the work of matching one element against a pattern. The work is the element's length times
-`GlobPattern.match_cost`. A match within the limit takes at most about 0.1 s.
-"""
+_ADDED_AT_ONCE: Final = 8
+"""How many elements are looked up before they are added to a reply, which only then counts their memory."""
 
 SORTED_INTEGERS_MAX: Final = 512
 """A set of up to this many integers is returned sorted, and in a single SSCAN reply. It is Redis'
@@ -50,22 +49,31 @@ ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
 
-def remove_named(view: SlotView, key: bytes, names: list[bytes], elements: FieldMap | SortedSet, event: bytes) -> Steps:
+def remove_named(
+    view: SlotView, key: bytes, names: list[bytes], elements: FieldMap | SortedSet, event: bytes
+) -> object:
     """Runs HDEL, SREM or ZREM on `elements`, the collection under `key`. Returns how many it has removed."""
     before = elements.length()
-    for at, name in enumerate(names, 1):
-        elements.preload(names, at - 1)
+    for at, name in enumerate(paced(names)):
+        elements.preload(names, at)
         elements.remove(name)
-        if not at % ELEMENTS_PER_STEP:
-            yield
     if elements.length() < before:
         view.save(key, elements.collection, event)
     return before - elements.length()
 
 
+def reply_for_each(view: SlotView, fields: FieldMap, names: list[bytes], look_up: Callable[[bytes], object]) -> object:
+    """Runs HMGET, SMISMEMBER or ZMSCORE. Returns what `look_up` finds in `fields` for each of `names`."""
+    reply = ReplyBuilder(view)
+    for at in range(0, len(names), _ADDED_AT_ONCE):
+        fields.preload(names, at)
+        reply.add([look_up(name) for name in paced(names[at : at + _ADDED_AT_ONCE])])
+    return reply.finish()
+
+
 def scan_fields(
     view: SlotView, key: bytes, cursor: int, options: ArgumentReader, value_type: ValueType, show: ValueFormat | None
-) -> Steps:
+) -> object:
     """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
     Unless `show` is None or NOVALUES is given, each field is followed by its value as `show` formats it.
     """
@@ -81,16 +89,11 @@ def scan_fields(
         cursor, names, values = (0, *whole) if whole else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
-            if pattern is None or (
-                pattern.matches(name) if len(name) <= STEP_BYTES else (yield from _matches_long(pattern, name))
-            ):
+            if pattern is None or _matches(view, pattern, name):
                 reply.add([name] if show is None or no_values else [name, show(values[at])])
-            if len(name) > 256 or at % 32 == 31:
-                yield
         count -= len(names)
         if not cursor or count <= 0 or bytes_left <= 0:
             return [b"%d" % cursor, reply.finish()]
-        yield
 
 
 def _all_in_order(fields: FieldMap) -> Chunk | None:
@@ -142,16 +145,15 @@ def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, boo
     return count, None if glob == b"*" else GlobPattern(glob), no_values
 
 
-def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bool]:
-    """Returns whether `pattern` matches `name`, in steps. Raises: `InvalidRequest` beyond `MATCHED_BYTES_MAX`."""
-    if len(name) * pattern.match_cost > MATCHED_BYTES_MAX:
-        raise refusal(f"ERR the pattern is too long to be matched against an element of {len(name)} bytes")
-    return (yield from pattern.matches_in_steps(name))
+def _matches(view: SlotView, pattern: GlobPattern, name: bytes) -> bool:
+    """Returns whether `pattern` matches `name`, and counts the work. A long match pauses."""
+    view.meter.count_scan(ELEMENT_WORK_BYTES + 8 * pattern.match_cost * len(name))
+    return pattern.matches(name) if len(name) <= STEP_BYTES else bool(run_steps(pattern.matches_in_steps(name)))
 
 
 def random_fields(
     view: SlotView, key: bytes, options: ArgumentReader, value_type: ValueType, flag: bytes, show: ValueFormat
-) -> Steps:
+) -> object:
     """Runs HRANDFIELD or ZRANDMEMBER. With the option `flag`, each field has its value as `show` formats it."""
     if not options.left():
         fields = FieldMap(view.collection(key, value_type, counted=True))
@@ -166,7 +168,6 @@ def random_fields(
             reply.add_pairs(names, [show(value) for value in values])
         else:
             reply.add(names)
-        yield
     return reply.finish()
 
 
@@ -180,13 +181,13 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
     elif length:
         ranks = _distinct_ranks(view.random, length) if count > 0 else _any_ranks(view.random, length)
         drawn: list[int] = []
-        for done in range(0, abs(count), ELEMENTS_PER_STEP):
+        for done in range(0, abs(count), _ADDED_AT_ONCE):
             if not (at := done % LOOKUPS_AT_ONCE):
                 drawn = [next(ranks) for _ in range(min(LOOKUPS_AT_ONCE, abs(count) - done))]
                 fields.collection.pager.source.preload(fields.item_at, drawn, 0)
             # This bounds the work, and the memory of the ranks that were drawn.
             view.meter.count_page_read(0)
-            items = [fields.item_at(rank) for rank in drawn[at : at + ELEMENTS_PER_STEP]]
+            items = [fields.item_at(rank) for rank in drawn[at : at + _ADDED_AT_ONCE]]
             yield [name for name, _ in items], [value for _, value in items]
 
 

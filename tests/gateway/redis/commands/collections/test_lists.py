@@ -59,8 +59,8 @@ def test_blocking_commands_do_not_wait_in_a_transaction_or_script(redis: socket.
 
 @pytest.mark.slow
 def test_long_removals_write_little() -> None:
-    """LTRIM and LREM remove more pages than one command may write or name, and the key keeps its TTL."""
-    limits = LimitsSection(collection_page_bytes=64, value_bytes_max=1000, transaction_bytes_max=30_000)
+    """LTRIM and LREM remove more pages than one log entry could hold, and the key keeps its TTL."""
+    limits = LimitsSection(collection_page_bytes=64, value_bytes_max=1000, transaction_bytes_max=60_000)
     servers = RedisServers(1, limits=limits, kind="pinned")
     wire, element = servers.connect(servers.nodes[1]), b"e" * 70
     for _ in range(45):
@@ -72,14 +72,3 @@ def test_long_removals_write_little() -> None:
     assert [b"OK", [b"a", b"c", b"b"]] == [wire.call("LTRIM q -3 -1"), wire.call("LRANGE q 0 -1")]
     assert 0 < wire.call("TTL q") <= 1000
     assert 0 == check_pages_of(servers)
-
-
-def test_ltrim_keeps_elements_that_are_too_large_to_copy() -> None:
-    """LTRIM trims in place if the few elements that it keeps are far larger than the average of their list."""
-    limits = LimitsSection(value_bytes_max=5000, transaction_bytes_max=30_000)
-    servers = RedisServers(1, limits=limits)
-    wire, large = servers.connect(servers.nodes[1]), b"e" * 5000
-    for _ in range(7):
-        wire.call([b"RPUSH", b"q", large])
-    wire.call([b"RPUSH", b"q", *[b"a"] * 1500])
-    assert [b"OK", [large] * 7] == [wire.call("LTRIM q 0 6"), wire.call("LRANGE q 0 -1")]

@@ -1,7 +1,6 @@
 """The commands on sets give the replies of a real Redis, and combine large sets in bounded memory."""
 
 import socket
-from dataclasses import replace
 
 import pytest
 
@@ -70,18 +69,17 @@ def test_a_large_set_is_scanned_sampled_and_popped() -> None:
 @pytest.mark.slow
 def test_sets_beyond_the_memory_are_combined_in_blocks_or_refused() -> None:
     """Intersections and differences need no room for their inputs. A union or a result that is too large changes nothing."""
-    limits = LimitsSection(value_bytes_max=1000, transaction_bytes_max=40_000)
-    servers = RedisServers(1, limits=replace(limits, batch_reply_bytes_max=60_000))
+    servers = RedisServers(1, limits=LimitsSection(redis_call_bytes_max=180_000))
     wire = servers.connect(servers.nodes[1])
-    a = add(wire, b"{t}a", range(1600)) | add(wire, b"{t}a", range(1600, 2400))
+    a = add(wire, b"{t}a", range(1200)) | add(wire, b"{t}a", range(1200, 2400))
     b, tiny = add(wire, b"{t}b", range(0, 3600, 3)), add(wire, b"{t}tiny", range(2390, 2410))
     commands = ["SINTER {t}a {t}b", "SDIFF {t}a {t}b {t}tiny", "SDIFF {t}tiny {t}a", "SUNION {t}tiny {t}a"]
     for command, expected in zip(commands, [a & b, a - b - tiny, tiny - a, a | tiny], strict=True):
         assert sorted(expected) == sorted(wire.call(command))
     counts = wire.pipeline("MULTI", *["SINTERCARD 2 {t}a {t}b LIMIT 150"] * 9, "SINTERCARD 2 {t}a {t}b", "EXEC")[-1]
     assert [150] * 9 + [800] == counts
-    assert "limits.batch_reply_bytes_max" in wire.call("SUNION {t}a {t}b")
-    wire.call([b"SADD", b"{t}c", *(b"%1000d" % number for number in range(10))])
-    assert "limits.transaction_bytes_max" in wire.call("SUNIONSTORE {t}tiny {t}a {t}c")
+    wire.call("COPY {t}a {t}c")
+    assert "limits.redis_call_bytes_max" in wire.call("SUNION {t}a {t}c")
+    assert "limits.redis_call_bytes_max" in wire.call("SUNIONSTORE {t}tiny {t}a {t}c")
     assert 20 == wire.call("SCARD {t}tiny")
     check_pages_of(servers)

@@ -127,9 +127,8 @@ def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
     assert [500, 400, 500] == wire.pipeline(*(f"ZINTERCARD 2 a b LIMIT {limit}" for limit in (0, 400, 501)))
 
 
-@pytest.mark.interpreted
-def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the limit on changed pages, all or nearly all members can be removed, even with a full disk, but not half."""
+def test_a_huge_range_is_removed_on_a_full_disk() -> None:
+    """The few members that remain are copied, which does not count as adding data."""
     servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     fill(wire, b"z", 400)

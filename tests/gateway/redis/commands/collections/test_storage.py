@@ -112,7 +112,7 @@ def test_other_clients_cannot_read_a_collection_as_a_value(servers: RedisServers
 
 @pytest.mark.parametrize("write", ["HSET h 1 new 199 new", "SET h plain"])
 def test_a_long_read_sees_one_version(write: str) -> None:
-    """An HGETALL that pauses after every page runs again when its hash changes, and ends although the writes go on."""
+    """An HGETALL that pauses after every few pages runs again when its hash changes, and ends although the writes go on."""
     servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_us=0), kind="pinned")
     node = servers.nodes[1]
     reader, writer = servers.connect(node), servers.connect(node)
@@ -122,7 +122,7 @@ def test_a_long_read_sees_one_version(write: str) -> None:
     for step in range(100_000):
         if reader.received:
             break
-        if step % 40 == 39:
+        if step % 8 == 7:
             writer.send(write.replace("new", str(step)))
         if not node.scheduler.step():
             servers.tick()
@@ -176,6 +176,14 @@ def test_limits_refuse_a_command_whole() -> None:
     assert "limits.redis_call_bytes_max" in wire.call("COPY h copy")
     assert [7, 0] == wire.pipeline("HLEN h", "EXISTS copy")
     check_pages_of(servers)
+
+
+def test_the_memory_of_short_elements_is_counted() -> None:
+    """Their bytes are far below the limit, but not their objects."""
+    servers = RedisServers(1, limits=LimitsSection(redis_call_bytes_max=30_000), kind="pinned")
+    wire = servers.connect(servers.nodes[1])
+    assert [400, 800] == [wire.call("RPUSH l" + " e" * 400) for _ in range(2)]
+    assert "limits.redis_call_bytes_max" in wire.call("COPY l copy")
 
 
 def test_collections_swap_their_keys_in_one_batch(servers: RedisServers) -> None:
@@ -342,7 +350,7 @@ def test_a_large_commit_is_encoded_in_steps() -> None:
 @pytest.mark.parametrize("in_script", [False, True])
 def test_a_refused_call_frees_its_collections_at_once(in_script: bool) -> None:
     """Its memory is no longer counted, so it must not wait for the garbage collector, which runs rarely."""
-    servers = RedisServers(1, limits=LimitsSection(value_bytes_max=1000, transaction_bytes_max=20_000))
+    servers = RedisServers(1, limits=LimitsSection(redis_call_bytes_max=20_000))
     wire, command = servers.connect(servers.nodes[1]), [b"COPY", b"{t}h", b"{t}copy"]
     for first in range(0, 30, 10):
         wire.call([b"HSET", b"{t}h", *(part for at in range(first, first + 10) for part in (b"%d" % at, bytes(1000)))])
@@ -351,7 +359,7 @@ def test_a_refused_call_frees_its_collections_at_once(in_script: bool) -> None:
     try:
         before = sum(isinstance(each, Collection) for each in gc.get_objects())
         script = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", b"{t}"]
-        assert "limits.transaction_bytes_max" in wire.call(script + command if in_script else command)
+        assert "limits.redis_call_bytes_max" in wire.call(script + command if in_script else command)
         assert before == sum(isinstance(each, Collection) for each in gc.get_objects())
     finally:
         gc.enable()

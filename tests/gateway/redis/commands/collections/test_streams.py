@@ -133,13 +133,13 @@ def test_the_count_of_added_entries_stays_a_64_bit_integer() -> None:
     assert largest == info[info.index(b"entries-added") + 1]
 
 
-def test_xread_takes_a_bounded_number_of_streams() -> None:
-    """More than 1,000 streams are refused with the limit, and COMMAND GETKEYS finds the keys of fewer."""
+def test_xread_takes_thousands_of_streams() -> None:
+    """It finds the entry of the last one, and COMMAND GETKEYS finds its keys."""
     servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert [b"a", b"b"] == wire.call("COMMAND GETKEYS XREAD COUNT 1 STREAMS a b 0 0")
-    for prefix in ("", "COMMAND GETKEYS "):
-        assert "at most 1000 streams" in wire.call(prefix + "XREAD STREAMS" + " 1" * 2002)
+    wire.call("XADD b 1 f v")
+    assert [[b"b", [[b"1-0", [b"f", b"v"]]]]] == wire.call("XREAD STREAMS" + " a" * 1500 + " b" + " 0" * 1501)
 
 
 def test_keyspace_events_are_those_of_redis() -> None:

@@ -2,23 +2,24 @@
 
 The result is built in memory. A union holds all its members there, an intersection those of its smallest input, and a
 difference those of its first. Each further input is either read whole or asked for each of these members, whichever is
-cheaper. That work is counted before it is done, so a command that would miss its deadline is refused early.
+cheaper. That work is counted before it is done, so a command beyond the limit is refused early.
 """
 
-import heapq
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
-from itertools import islice
+from heapq import heappop, heappush
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
+from raftcache.gateway.redis.commands.collections.set_algebra import paced_length
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReader, counted_keys, fixed, parse_keyword
 from raftcache.gateway.redis.protocol.replies import CommandError
@@ -30,9 +31,7 @@ HELD_MEMBER_BYTES: Final = 200
 """The memory that a member of a result takes besides its own bytes: its objects, and its dict and list entries."""
 
 READ_COST_BYTES: Final = 384
-"""The bytes charged to `CostMeter.count_scan` for each member that a scan of an input set reads. Pages are charged too.
-Together, the charges limit a command to about 1.5 million members.
-"""
+"""The bytes charged to `CostMeter.count_scan` for each member that a scan of an input set reads. Pages count too."""
 LOOKUP_COST_BYTES: Final = 6144
 """The cost of looking up one member in a set, in the bytes that `CostMeter.count_scan` counts. A lookup may decode a
 whole page.
@@ -43,9 +42,6 @@ _LIMITED_BLOCK_MIN: Final = 256
 block is twice as large, up to a maximum.
 """
 _LIMITED_BLOCK_MAX: Final = 1 << 16
-_SORTED_AT_ONCE_MAX: Final = 1024
-"""How many members are sorted in one step, which takes about half a millisecond."""
-_CHUNK_MEMBERS: Final = 64
 
 Scores = dict[bytes, float]
 """The members of a result with their scores, in any order."""
@@ -97,32 +93,28 @@ class _SortedSetCombination:
         self.limit = 0
         """The count at which ZINTERCARD stops, or 0 if it has none."""
 
-    def parse(self, keys: list[bytes], options: ArgumentReader, allowed: tuple[bytes, ...]) -> Iterator[None]:
+    def parse(self, keys: list[bytes], options: ArgumentReader, allowed: tuple[bytes, ...]) -> None:
         """Opens the inputs, and reads the options, which must be among the `allowed` ones. Raises: `CommandError`."""
         view = self._view
         opened: dict[bytes, FieldMap] = {}
-        for at, key in enumerate(keys, 1):
+        for key in paced(keys):
             if key not in opened:
-                item = view.look_up(key)
+                item = view.find(key, counted=True)
                 is_plain = item is not None and item.value_type is ValueType.SET
                 opened[key] = FieldMap(view.collection(key, ValueType.SET if is_plain else ValueType.ZSET))
             self._inputs.append(_WeightedSet(opened[key]))
-            if not at % ELEMENTS_PER_STEP:
-                yield
-        yield from self._parse_options(options, allowed)
+        self._parse_options(options, allowed)
         if self._operator is not _SetOperator.DIFF:
             # Redis adds the scores in this order too, which decides how sums are rounded.
-            self._inputs.sort(key=lambda each: each.members.length())
+            self._inputs.sort(key=lambda each: paced_length(view.meter, each.members))
 
-    def _parse_options(self, options: ArgumentReader, allowed: tuple[bytes, ...]) -> Iterator[None]:
+    def _parse_options(self, options: ArgumentReader, allowed: tuple[bytes, ...]) -> None:
         """Reads the options that follow the keys. Raises: `CommandError` for an option that is not `allowed`."""
         weighs = self._operator is not _SetOperator.DIFF
         while options.peek() in allowed:
             if weighs and options.accept(b"WEIGHTS", len(self._inputs)):
-                for at, each in enumerate(self._inputs, 1):
+                for each in self._inputs:
                     each.weight = parse_score(options.take(), "ERR weight value is not a float")
-                    if not at % ELEMENTS_PER_STEP:
-                        yield
             elif weighs and options.accept(b"AGGREGATE"):
                 self._aggregate = parse_keyword(options.take(), _AGGREGATES)
             elif options.accept(b"LIMIT"):
@@ -131,22 +123,19 @@ class _SortedSetCombination:
                 self.with_scores = True
             else:
                 break
-            if options.left() > 64:
-                yield
         options.finish()
 
-    def result(self) -> Generator[None, None, Scores]:
+    def result(self) -> Scores:
         """Returns the union, intersection or difference of the inputs. Its memory is counted until `release`."""
         scores: Scores = {}
         for each in self._inputs if self._operator is _SetOperator.UNION else self._inputs[:1]:
-            if length := each.members.length():
+            if length := paced_length(self._view.meter, each.members):
                 self._view.meter.count_scan(READ_COST_BYTES * length)
                 for names, values in each.members.chunks():
                     self._add(scores, each, names, values)
-                    yield
-        return scores if self._operator is _SetOperator.UNION else (yield from self._filter(scores))
+        return scores if self._operator is _SetOperator.UNION else self._filter(scores)
 
-    def count_up_to_limit(self) -> Generator[None, None, int]:
+    def count_up_to_limit(self) -> int:
         """Returns the size of the intersection, but at most `limit`. It stops reading once it has found that many."""
         first, found, block = self._inputs[0], 0, _LIMITED_BLOCK_MIN
         scores: Scores = {}
@@ -155,14 +144,35 @@ class _SortedSetCombination:
             self._view.meter.count_scan(READ_COST_BYTES * len(names))
             self._add(scores, first, names, values)
             left -= len(names)
-            yield
             if len(scores) >= block or not left:
-                found += len((yield from self._filter(scores)))
+                found += self.discard(self._filter(scores))
                 self.release()
                 if found >= self.limit:
                     return self.limit
                 scores, block = {}, min(2 * block, _LIMITED_BLOCK_MAX)
         return found
+
+    def in_order(self) -> Iterator[ScoredChunk]:
+        """Yields the result by score and then by name. It uses heapsort, because `list.sort` cannot pause."""
+        scores, meter = self.result(), self._view.meter
+        heap: list[tuple[float, bytes]] = []
+        while scores:
+            name, score = scores.popitem()
+            heappush(heap, (score, name))
+            meter.pace(ELEMENT_WORK_BYTES + len(name))
+        while heap:
+            score, name = heappop(heap)
+            meter.pace(4 * ELEMENT_WORK_BYTES)
+            yield [name], [score]
+        self.release()
+
+    def discard(self, scores: Scores) -> int:
+        """Empties `scores` in steps, because freeing it at once would take long. Returns how many members it had."""
+        count = len(scores)
+        while scores:
+            scores.popitem()
+            self._view.meter.pace(ELEMENT_WORK_BYTES)
+        return count
 
     def release(self) -> None:
         """Takes the result's bytes off the view's memory meter, once the result is no longer needed."""
@@ -180,88 +190,65 @@ class _SortedSetCombination:
         self._held_bytes += size
         self._view.meter.count_read(size)
 
-    def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
+    def _filter(self, scores: Scores) -> Scores:
         """Returns the members of `scores`, from the first input, that the intersection or difference keeps."""
         subtracts = self._operator is _SetOperator.DIFF
         for other in self._inputs[1:]:
-            if not scores or not other.members.length():
+            if not paced_length(self._view.meter, other.members) or not scores:
                 continue
             common: Scores = {}
-            for found in self._common_members(scores, other.members):
-                for name, value in found:
-                    total = scores.pop(name)
-                    if not subtracts:
-                        common[name] = self._aggregate(total, other.weighted(value))
-                yield
+            for name, value in self._common_members(scores, other.members):
+                total = scores.pop(name)
+                if not subtracts:
+                    common[name] = self._aggregate(total, other.weighted(value))
             if not subtracts:
+                self.discard(scores)
                 scores = common
         return scores
 
-    def _common_members(self, scores: Scores, other: FieldMap) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yields chunks of `(member, stored value in other)` for the members that are in both `scores` and `other`. The
+    def _common_members(self, scores: Scores, other: FieldMap) -> Iterator[tuple[bytes, bytes]]:
+        """Yields `(member, stored value in other)` for the members that are in both `scores` and `other`. The
         caller may remove those members from `scores` while it iterates.
         """
         if READ_COST_BYTES * other.length() <= LOOKUP_COST_BYTES * len(scores):
             self._view.meter.count_scan(READ_COST_BYTES * other.length())
             for names, values in other.chunks():
-                yield [(name, values[at]) for at, name in enumerate(names) if name in scores]
+                yield from [(name, values[at]) for at, name in enumerate(names) if name in scores]
             return
         self._view.meter.count_scan(LOOKUP_COST_BYTES * len(scores) + self._held_bytes)
         names = list(scores)
-        for at in range(0, len(names), ELEMENTS_PER_STEP):
+        for at, name in enumerate(paced(names)):
             other.preload(names, at)
-            asked = names[at : at + ELEMENTS_PER_STEP]
-            yield [(name, value) for name in asked if (value := other.get(name)) is not None]
+            if (value := other.get(name)) is not None:
+                yield name, value
 
 
-def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> Steps:
+def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> object:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
     combination = _SortedSetCombination(view, options.name, operator)
-    yield from combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
-    chunks = yield from _in_order((yield from combination.result()))
-    reply = yield from reply_of_members(view, chunks, with_scores=combination.with_scores)
-    combination.release()
-    return reply
+    combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
+    return reply_of_members(view, combination.in_order(), with_scores=combination.with_scores)
 
 
 def _combine_and_store(
     view: SlotView, destination: bytes, keys: list[bytes], options: ArgumentReader, operator: _SetOperator
-) -> Steps:
+) -> object:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
     combination = _SortedSetCombination(view, options.name, operator)
-    yield from combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE"))
+    combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE"))
     # Adding the members in order fills the pages of the second tree completely.
-    chunks = yield from _in_order((yield from combination.result()))
-    count = yield from store_members(view, destination, chunks, options.name.encode())
-    combination.release()
-    return count
+    return store_members(view, destination, combination.in_order(), options.name.encode())
 
 
-def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> Steps:
+def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> object:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
     combination = _SortedSetCombination(view, options.name, _SetOperator.INTER)
-    yield from combination.parse(keys, options, (b"LIMIT",))
+    combination.parse(keys, options, (b"LIMIT",))
     if combination.limit:
-        return (yield from combination.count_up_to_limit())
-    count = len((yield from combination.result()))
+        return combination.count_up_to_limit()
+    count = combination.discard(combination.result())
     combination.release()
     return count
-
-
-def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
-    """Empties `scores`, and returns its members by score and then by name. It is a merge sort, so that it can pause."""
-    runs: list[Iterator[tuple[float, bytes]]] = []
-    while scores:
-        items = [scores.popitem() for _ in range(min(len(scores), _SORTED_AT_ONCE_MAX))]
-        runs.append(iter(sorted([(score, name) for name, score in items])))
-        yield
-    return _chunks_of(heapq.merge(*runs))
-
-
-def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
-    """Groups `(score, member)` pairs into small chunks, and yields each chunk as `(members, scores)`."""
-    while chunk := list(islice(pairs, _CHUNK_MEMBERS)):
-        yield [name for _, name in chunk], [score for score, _ in chunk]
 
 
 def _read_inputs(reader: ArgumentReader) -> list[bytes]:

@@ -7,16 +7,16 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import CURSOR
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
-from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.commands.collections.unordered import (
     random_fields,
     remove_named,
+    reply_for_each,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,
@@ -49,7 +49,7 @@ def sorted_set_to_write(view: SlotView, key: bytes) -> SortedSet:
 
 
 def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
-    """Runs ZADD. With one member and no option it returns the reply directly, and otherwise the `Steps` to run."""
+    """Runs ZADD. One member without options, which is the usual case, takes a shorter way."""
     options = _read_add_options(reader)
     if options or reader.left() > 2:
         return _add(view, key, reader.rest(), options)
@@ -61,7 +61,7 @@ def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     return members.length() - before
 
 
-def _zincrby(view: SlotView, key: bytes, delta: bytes, member: bytes) -> Steps:
+def _zincrby(view: SlotView, key: bytes, delta: bytes, member: bytes) -> object:
     """Runs ZINCRBY, which adds to a member's score, and returns the sum. An absent member counts as 0."""
     # Redis parses this command as a ZADD, which then lacks its score.
     if keyword(delta) in _ADD_OPTIONS:
@@ -69,28 +69,22 @@ def _zincrby(view: SlotView, key: bytes, delta: bytes, member: bytes) -> Steps:
     return _add(view, key, [delta, member], {b"INCR"})
 
 
-def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) -> Steps:
+def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) -> object:
     """Runs ZADD on `pairs` of a score and a member. Returns the number of new members or, with CH, of new and changed
     members. With INCR it returns the new score, or nil if another option has prevented the change.
     """
-    scores: list[float] = []
-    for at in range(0, len(pairs), 2):
-        scores.append(parse_score(pairs[at]))
-        if not len(scores) % ELEMENTS_PER_STEP:
-            yield
+    scores = [parse_score(score) for score in paced(pairs[::2])]
     members = sorted_set_to_write(view, key)
     before, changed = members.length(), 0
     allowed: float | None = None
     names, find_score = pairs[1::2], partial(members.count_below_score, or_equal=False)
-    for at, score in enumerate(scores):
+    for at, member in enumerate(paced(names)):
         members.preload(names, at)
         members.collection.pager.source.preload(find_score, scores, at)
-        member = names[at]
+        score = scores[at]
         allowed = _allowed_score(members.score(member), score, options) if options else score
         if allowed is not None and members.put(member, allowed):
             changed += 1
-        if not (at + 1) % ELEMENTS_PER_STEP:
-            yield
     if changed:
         view.save(key, members.collection, b"zincr" if b"INCR" in options else b"zadd")
     if b"INCR" in options:
@@ -129,7 +123,7 @@ def _allowed_score(old: float | None, given: float, options: set[bytes]) -> floa
     return None if (b"GT" in options and score <= old) or (b"LT" in options and score >= old) else score
 
 
-def _zrem(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _zrem(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs ZREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, sorted_set_to_write(view, key), b"zrem")
 
@@ -144,14 +138,10 @@ def _zscore(view: SlotView, key: bytes, member: bytes) -> object:
     return sorted_set_to_read(view, key).score(member)
 
 
-def _zmscore(view: SlotView, key: bytes, names: list[bytes]) -> Steps:
+def _zmscore(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs ZMSCORE. Returns the scores of the named members in order, with nil for each absent one."""
-    members, reply = sorted_set_to_read(view, key), ReplyBuilder(view)
-    for at in range(0, len(names), ELEMENTS_PER_STEP):
-        FieldMap(members.collection).preload(names, at)
-        reply.add([members.score(member) for member in names[at : at + ELEMENTS_PER_STEP]])
-        yield
-    return reply.finish()
+    members = sorted_set_to_read(view, key)
+    return reply_for_each(view, FieldMap(members.collection), names, members.score)
 
 
 def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, reverse: bool) -> object:
@@ -164,12 +154,12 @@ def _zrank(view: SlotView, key: bytes, member: bytes, with_score: bool | None, r
     return [position, members.score(member)] if with_score else position
 
 
-def _zrandmember(view: SlotView, key: bytes, options: ArgumentReader) -> Steps:
+def _zrandmember(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs ZRANDMEMBER, which returns random members. A negative count allows a member to repeat."""
     return random_fields(view, key, options, ValueType.ZSET, b"WITHSCORES", decode_score)
 
 
-def _zscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> Steps:
+def _zscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> object:
     """Runs ZSCAN. Returns the next cursor, and some members with their scores, which are strings in RESP3 too."""
     return scan_fields(view, key, cursor, options, ValueType.ZSET, _score_text)
 

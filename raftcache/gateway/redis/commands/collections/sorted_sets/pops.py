@@ -17,48 +17,48 @@ from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_write
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import remove_ranks
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps, Wait
+from raftcache.gateway.redis.execution.command_table import RedisCommand, Wait
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, STRING, fixed, one_of, optional
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY
 from raftcache.statemachine.model.results import ValueType
 
 
-def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> Steps:
+def _zpop(view: SlotView, key: bytes, count: int | None, lowest: bool) -> object:
     """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed, with their scores."""
     reply, nested = ReplyBuilder(view), count is not None and view.protocol == 3
-    yield from _pop(view, key, 1 if count is None else count, reply, lowest=lowest, nested=nested)
+    _pop(view, key, 1 if count is None else count, reply, lowest=lowest, nested=nested)
     return reply.finish()
 
 
-def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> Steps:
+def _bzpop(view: SlotView, keys: list[bytes], timeout_ms: int, lowest: bool) -> object:
     """Runs one attempt of BZPOPMIN or BZPOPMAX. Returns [key, member, score] for the first key that exists, or nil."""
-    key = yield from first_existing(view, keys)
+    key = first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
     reply.add([key])
-    yield from _pop(view, key, 1, reply, lowest=lowest, nested=False)
+    _pop(view, key, 1, reply, lowest=lowest, nested=False)
     return reply.finish()
 
 
-def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> Steps:
+def _zmpop(view: SlotView, keys: list[bytes], lowest: bool, count: int) -> object:
     """Runs ZMPOP. Returns the first key that exists and up to `count` of its members with their scores, or nil."""
-    key = yield from first_existing(view, keys)
+    key = first_existing(view, keys)
     if key is None:
         return NULL_ARRAY
     reply = ReplyBuilder(view)
-    yield from _pop(view, key, count, reply, lowest=lowest, nested=True)
+    _pop(view, key, count, reply, lowest=lowest, nested=True)
     return [key, reply.finish()]
 
 
-def _bzmpop(view: SlotView, timeout: bytes, keys: list[bytes], lowest: bool, count: int) -> Steps:
+def _bzmpop(view: SlotView, timeout: bytes, keys: list[bytes], lowest: bool, count: int) -> object:
     """Runs BZMPOP once, without waiting. As in Redis, `timeout` is validated after the other arguments."""
     parse_timeout_seconds(timeout)
     return _zmpop(view, keys, lowest, count)
 
 
-def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> Steps:
+def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> None:
     """Moves up to `count` members with their scores into `reply`. With `nested`, each pair is an array of its own."""
     members = sorted_set_to_write(view, key)
     length = members.length()
@@ -66,10 +66,7 @@ def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest:
     for names, scores in members.chunks(lo, hi, reverse=not lowest):
         pairs = [[name, scores[at]] for at, name in enumerate(names)]
         reply.add(pairs if nested else [part for pair in pairs for part in pair])
-        if count > 1:
-            yield
-    yield from remove_ranks(view, key, members, (lo, hi), b"zpopmin" if lowest else b"zpopmax")
-    return None
+    remove_ranks(view, key, members, (lo, hi), b"zpopmin" if lowest else b"zpopmax")
 
 
 def _pop_waits(keys: list[bytes], timeout_ms: int, lowest: bool) -> Wait:

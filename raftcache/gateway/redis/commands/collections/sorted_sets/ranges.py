@@ -4,16 +4,16 @@ Every range, whether it is given by rank, by score or by member, is first turned
 to the offset of a LIMIT, takes O(log n).
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, rank_range
+from raftcache.gateway.redis.commands.collections.arguments import rank_range
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_read, sorted_set_to_write
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score_bound
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, Steps
+from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,
@@ -35,9 +35,6 @@ REBUILT_PAGES_MIN: Final = 64
 
 MEMBER_OVERHEAD_BYTES: Final = 32
 """The overhead per member of a sorted set. In addition, each of the set's two trees stores the member itself."""
-
-INSERTION_COST_BYTES: Final = 8192
-"""Adding one member to a new sorted set is charged like scanning this many bytes (`CostMeter.count_scan`)."""
 
 RankFinder = Callable[[SortedSet], tuple[int, int]]
 """A parsed range. It returns the ranks `[lo, hi)` that the range covers in a sorted set, with `lo <= hi`."""
@@ -140,7 +137,7 @@ def _zrange(
     options: ArgumentReader,
     by: bytes | None = None,
     reverse: bool | None = None,
-) -> Steps:
+) -> object:
     """Runs ZRANGE, or an older command such as ZREVRANGE, which presets `by` and `reverse`."""
     query = _RangeQuery(by, reverse)
     find = query.parse(start, stop, options, stores=False)
@@ -150,7 +147,7 @@ def _zrange(
 
 def _zrangestore(
     view: SlotView, destination: bytes, key: bytes, start: bytes, stop: bytes, options: ArgumentReader
-) -> Steps:
+) -> object:
     """Runs ZRANGESTORE, which overwrites `destination` with a range of `key`. Returns the number of members stored."""
     query = _RangeQuery()
     find = query.parse(start, stop, options, stores=True)
@@ -164,15 +161,15 @@ def _count(view: SlotView, key: bytes, find: RankFinder) -> object:
     return hi - lo
 
 
-def _zremrange(view: SlotView, key: bytes, find: RankFinder, name: str) -> Steps:
+def _zremrange(view: SlotView, key: bytes, find: RankFinder, name: str) -> object:
     """Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. Returns the number of members that it has removed."""
     members = sorted_set_to_write(view, key)
     lo, hi = find(members)
-    yield from remove_ranks(view, key, members, (lo, hi), name.encode())
+    remove_ranks(view, key, members, (lo, hi), name.encode())
     return hi - lo
 
 
-def reply_of_members(view: SlotView, chunks: Iterable[ScoredChunk], *, with_scores: bool) -> Steps:
+def reply_of_members(view: SlotView, chunks: Iterable[ScoredChunk], *, with_scores: bool) -> object:
     """Returns the reply that lists the members of `chunks`, each with its score if `with_scores` is set."""
     reply = ReplyBuilder(view)
     for members, scores in chunks:
@@ -180,59 +177,54 @@ def reply_of_members(view: SlotView, chunks: Iterable[ScoredChunk], *, with_scor
             reply.add_pairs(members, scores)
         else:
             reply.add(members)
-        yield
     return reply.finish()
 
 
-def store_members(view: SlotView, key: bytes, chunks: Iterable[ScoredChunk], event: bytes) -> Steps:
+def store_members(view: SlotView, key: bytes, chunks: Iterable[ScoredChunk], event: bytes) -> object:
     """Replaces whatever `key` holds by a sorted set of the members of `chunks`, or deletes the key if there are none.
     Returns their number. `event` is the name of the keyspace event.
     """
     stored = SortedSet(view.new_collection(ValueType.ZSET))
-    yield from _fill(view, stored, chunks)
+    _fill(stored, chunks)
     view.save(key, stored.collection, event)
     return stored.length()
 
 
-def remove_ranks(
-    view: SlotView, key: bytes, members: SortedSet, ranks: tuple[int, int], event: bytes
-) -> Iterator[None]:
+def remove_ranks(view: SlotView, key: bytes, members: SortedSet, ranks: tuple[int, int], event: bytes) -> None:
     """Removes the `ranks` `[lo, hi)` from the sorted set under `key`, and saves it with the keyspace event `event`.
 
-    Each removed member may change a page, and a command may change only a limited number of pages. So if few members of
-    a large set remain, they are copied to a new collection instead, and the old collection is deleted in constant time.
+    Each removed member may change a page, which stays in memory until the commit. So if few members of a large set
+    remain, they are copied to a new collection instead, and the old collection is deleted in constant time.
     """
     (lo, hi), length = ranks, members.length()
     if lo == hi:
         return
     if hi - lo == length:
         view.delete(key)
-    elif 2 * (hi - lo) > length and (yield from _is_rest_small(view, members, ranks)):
-        item, rest = view.get(key), SortedSet(view.new_collection(ValueType.ZSET))
+    elif 2 * (hi - lo) > length and _is_rest_small(view, members, ranks):
+        item, rest = view.find(key), SortedSet(view.new_collection(ValueType.ZSET))
         assert item is not None, "a sorted set with members has no key"
         # With the old footprint the write counts as a removal, which a full disk accepts.
         rest.collection.stored_footprint = members.collection.stored_footprint
         rest.collection.events = members.collection.events.copy()
-        yield from _fill(view, rest, _chunks_outside(members, ranks))
+        _fill(rest, _chunks_outside(members, ranks))
         view.save(key, rest.collection, event, item.expiry)
     else:
-        yield from members.remove_range(lo, hi)
+        members.remove_range(lo, hi)
         view.save(key, members.collection, event)
 
 
-def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
+def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> bool:
     """Returns whether so little of a large set remains outside `ranks` that the rest is best copied to a new one."""
     footprint = members.collection.stored_footprint
     if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:
         return False
-    # Pages count for about twice their bytes, so a copy of a quarter needs less quota than the set had. A quarter of the
-    # commit is left for inner pages and for other commands.
-    bytes_left = min(footprint, 3 * view.limits.transaction_bytes_max) // 4
+    # Pages count for about twice their bytes, so a copy of a quarter needs less quota than the set had.
+    bytes_left = min(footprint, view.limits.redis_call_bytes_max) // 4
     for names, _ in _chunks_outside(members, ranks):
         bytes_left -= MEMBER_OVERHEAD_BYTES * len(names) + 2 * sum(map(len, names))
         if bytes_left < 0:
             return False
-        yield
     return True
 
 
@@ -242,14 +234,11 @@ def _chunks_outside(members: SortedSet, ranks: tuple[int, int]) -> Iterator[Scor
     yield from members.chunks(ranks[1], members.length())
 
 
-def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> Iterator[None]:
-    """Adds the members of `chunks` to `target`, and yields after every few."""
+def _fill(target: SortedSet, chunks: Iterable[ScoredChunk]) -> None:
+    """Adds the members of `chunks` to `target`."""
     for members, scores in chunks:
-        view.meter.count_scan(INSERTION_COST_BYTES * len(members))
         for at, member in enumerate(members):
             target.put(member, scores[at])
-            if not target.length() % ELEMENTS_PER_STEP:
-                yield
 
 
 def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
