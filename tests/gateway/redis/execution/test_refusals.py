@@ -75,14 +75,13 @@ def test_arguments_beyond_a_limit_discard_the_transaction(wire: Wire, first: str
         ["MULTI", "SET elsewhere 1", *[[b"SET", b"{k}%d" % number, HALF] for number in range(8)], "EXEC"],
         ["MULTI", "SET k 1", "SELECT 0", *[[b"SET", b"k", HALF]] * 8, "EXEC"],
         [[b"MSET", b"elsewhere", b"1", *[word for number in range(8) for word in (b"{k}%d" % number, HALF)]]],
-        ["MSET elsewhere 1 " + " ".join(f"{{k}}{number} 1" for number in range(17_000))],
     ],
-    ids=["slots", "phases", "large values", "many keys"],
+    ids=["slots", "phases", "large values"],
 )
-def test_too_much_for_one_slot_writes_no_other(wire: Wire, commands: list[Words]) -> None:
-    """The size of each slot's share is checked before the first proposal."""
-    assert "limits.transaction_bytes_max" in wire.pipeline(*commands)[-1]
-    assert 0 == wire.call("DBSIZE")
+def test_a_slot_may_get_more_than_one_log_entry_holds(wire: Wire, commands: list[Words]) -> None:
+    """No slot refuses its share after another has committed."""
+    reply = wire.pipeline(*commands)[-1]
+    assert {b"OK"} == set(reply if isinstance(reply, list) else [reply])
 
 
 def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> None:

@@ -116,7 +116,7 @@ def test_a_long_read_sees_one_version(write: str) -> None:
     servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_us=0), kind="pinned")
     node = servers.nodes[1]
     reader, writer = servers.connect(node), servers.connect(node)
-    fill(writer, b"h", 200, b"old")
+    fill(writer, b"h", 600, b"old")
     reader.received.clear()
     reader.send("HVALS h")
     for step in range(100_000):
@@ -131,7 +131,7 @@ def test_a_long_read_sees_one_version(write: str) -> None:
         assert reply.startswith("WRONGTYPE")
     else:
         changed = [value for value in reply if value != b"old"]
-        assert (200, 2, 1) == (len(reply), len(changed), len(set(changed)))
+        assert (600, 2, 1) == (len(reply), len(changed), len(set(changed)))
 
 
 @pytest.mark.parametrize("change", [["HSET h 1 other"], ["RENAME h g", "HSET g 1 other", "RENAME g h"]])
