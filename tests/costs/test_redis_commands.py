@@ -79,7 +79,7 @@ SCALED = {
 PATCHED = (
     "raftcache.gateway.redis.",
     "raftcache.shard.cache.page_gc",
-    "raftcache.statemachine.tables.pages",
+    "raftcache.statemachine.tables.",
     "raftcache.statemachine.indexes.slot_index",
     "raftcache.statemachine.operations.ranges.keyspace",
 )

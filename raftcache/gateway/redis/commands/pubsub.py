@@ -8,6 +8,7 @@ from typing import Final
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
@@ -24,10 +25,10 @@ channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
 """
 
 
-def _check_names(names: list[bytes], *, channels: bool = False) -> None:
-    """Raises `InvalidRequest` for a name that is too long. Only `channels` may be longer for a key in them."""
-    for name in names:
-        extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0
+def _check_names(limits: LimitsSection, names: list[bytes], kind: bytes) -> None:
+    """Raises `InvalidRequest` for a name that is too long. Only a plain channel may be longer for a key in it."""
+    for name in paced(names):
+        extra = KEY_BYTES_CEILING if kind == PLAIN and name.startswith(KEYSPACE_PREFIX) else 0
         if len(name) > NAME_BYTES_MAX + extra:
             raise refusal(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
 
@@ -42,7 +43,6 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """
     env = client.env
     client.transaction.refuse_if_open()
-    _check_names(names, channels=kind == PLAIN)
     env.node.require_engine()
 
     def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
@@ -95,7 +95,6 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
 def _unsubscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE. Without names, it ends all subscriptions of that `kind`."""
     client.transaction.refuse_if_open()
-    _check_names(names, channels=kind == PLAIN)
     return client.env.pacer.deferred_reply(
         _remove_subscriptions(client, kind, names or list(client.subscriptions.get(kind, {})))
     )
@@ -199,7 +198,7 @@ def _pubsub_numsub(client: RedisClient, names: list[bytes], kind: bytes) -> obje
 
 
 def _check_name(name: bytes, limits: LimitsSection) -> None:
-    _check_names([name])
+    _check_names(limits, [name], PATTERN)
 
 
 def _no_keys(*parameters: object) -> list[bytes]:
@@ -215,6 +214,7 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
             "pubsub noscript loading stale",
             names.at_least(least) + fixed(kind=kind),
             find_keys=_no_keys,
+            check=_check_names,
             serve=serve,
             in_multi="now",
             while_subscribed=True,

@@ -257,7 +257,7 @@ class RedisCommand(Generic[AnyClient]):
         """Whether `serve` need not wait for the client's earlier commands, if `MultiState.can_pipeline`."""
         self.is_fast: bool = fast_path is not None or ("fast" in self.flags and not {"write", "pubsub"} & {*self.flags})
         """Whether the command is cheap enough for a deep pipeline. Only writes with a fast path are."""
-        self.is_brief: bool = fast_path is not None or ("fast" in self.flags and self.arity > 0)
+        self.is_brief: bool = fast_path is not None or ("fast" in self.flags and self.arity > 0 and declares_keys)
         """Whether the command needs no pause, and so no stack of its own, if it has few arguments."""
         self.limits_arguments: bool = any([serve and not serves_in_steps, waits, reads_if, reads_any_key_if])
         """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""

@@ -88,7 +88,7 @@ class ArgumentReader:
         """Takes the next `count` arguments. Raises: `CommandError` with the text `error` if there are fewer."""
         if not 0 <= count <= self.left():
             raise CommandError(error)
-        if count > PAUSE_ARGUMENTS:
+        if self._at % PAUSE_ARGUMENTS + count >= PAUSE_ARGUMENTS:
             pause()
         self._at += count
         self._peeked = None
