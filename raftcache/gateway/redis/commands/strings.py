@@ -159,7 +159,7 @@ def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
 
 def _mget(view: SlotView, keys: list[bytes]) -> object:
     """Runs MGET on keys of one slot. A key that is absent or holds no string gets nil."""
-    return [view.string_of(view.look_up(key)) for key in keys]
+    return [view.string_of(view.look_up(key)) for key in paced(keys)]
 
 
 def _join_values(replies: list[bytes]) -> bytes:
@@ -176,7 +176,7 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
-    if any(view.find(key) is not None for key in pairs[::2]):
+    if any(view.find(key) is not None for key in paced(pairs[::2])):
         return 0
     _mset(view, pairs)
     return 1
@@ -292,7 +292,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("getset", _ADDS, KEY + VALUE, _getset, fast_path=fast_paths.GETSET, pauses=True),
     RedisCommand("setnx", _ADDS, KEY + VALUE, _setnx, fast_path=fast_paths.SETNX),
     RedisCommand("getdel", "write fast", KEY, _getdel, fast_path=fast_paths.GETDEL, pauses=True),
-    RedisCommand("getex", "write fast", KEY + OPTIONS, _getex, pauses=True),
+    RedisCommand("getex", "write fast", KEY + OPTIONS, _getex),
     RedisCommand(
         "mget", "readonly fast", KEYS, _mget, fast_path=fast_paths.MGET, multi_slot=MultiSlotRule(b"MGET", _join_values)
     ),
@@ -315,5 +315,5 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("strlen", "readonly fast", KEY, _strlen),
     RedisCommand("getrange", "readonly", KEY + INTEGER + INTEGER, _getrange),
     RedisCommand("substr", "readonly", KEY + INTEGER + INTEGER, _getrange),
-    RedisCommand("setrange", "write denyoom", KEY + INTEGER + STRING, _setrange, check=_check_setrange, pauses=True),
+    RedisCommand("setrange", "write denyoom", KEY + INTEGER + STRING, _setrange, check=_check_setrange),
 ]

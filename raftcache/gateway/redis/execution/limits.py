@@ -19,6 +19,8 @@ from raftcache.gateway.reservations import Reservation
 WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
 PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
+ELEMENT_WORK_BYTES: Final = 512
+"""The work of handling one element in memory, such as sorting or encoding it, in bytes of values."""
 KEY_BYTES: Final = 256
 """The memory that a call takes for each key that it reads or writes, beyond the key's bytes and its value."""
 KEPT_ITEM_BYTES: Final = 96
@@ -49,6 +51,11 @@ class CostMeter:
         """The memory that the call holds."""
         share, bytes_max = gateway.in_flight.share_of(user), gateway.limits.in_flight_bytes_max
         self.reservation: Reservation = Reservation(gateway.call_pool, share, bytes_max)
+
+    def begin_command(self) -> None:
+        """Counts a command. The work of earlier ones does not make it pause, because its caller may pause between them."""
+        self._unpaused_bytes = 0
+        self.count_scan(WORK_UNIT_BYTES)
 
     def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them."""
