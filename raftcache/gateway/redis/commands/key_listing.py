@@ -5,24 +5,23 @@ Rules of this file:
 - A command first lists stored keys, and then looks at each match through the `SlotView`. So it sees the writes of the
   earlier commands, and each match becomes a condition of the commit. `SlotView.list_keys` adds the condition that no
   other key is created.
-- A command passes over a bounded number of keys, because it cannot pause in a script.
+- Only the call's `CostMeter` limits a command, which pauses there.
 - Replies and cursors depend only on the keys that the user may read.
 """
 
-from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING
-from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.execution.command_table import Steps
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, refusal
 from raftcache.key_range import prefix_end
+from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
@@ -32,17 +31,10 @@ from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX
 
 CURSOR_END: Final = SLOT_COUNT << HASH_BITS
 """A number above the cursor of every key."""
-SCAN_WINDOW_SLOTS: Final = 256
-"""The most slots that one SCAN covers for a user who may read only some keys. This bounds the work on forbidden keys to
-a 64th of them. The cursor advances by whole windows, so it reveals nothing about those keys.
-"""
-EXAMINED_KEYS_MAX: Final = 20_000
-"""The most keys that one command examines, in about 50 ms. Long keys and costly patterns count several times."""
-EXAMINED_BYTES_MAX: Final = 64 << 20
-"""The most bytes of records that one command reads. Verifying them takes about a millisecond per MiB."""
-
-_COUNTED_KEY_BYTES: Final = 256
-"""A key counts as `1 + len(key) // _COUNTED_KEY_BYTES` keys against `EXAMINED_KEYS_MAX`."""
+SCAN_PAGES_MAX: Final = 32
+"""The most pages in the order of cursors that one SCAN reads, whatever its COUNT, even if it has found no key."""
+MATCH_WORK_BYTES: Final = 256
+"""The work of matching a key against a plain pattern, beyond the key's own bytes."""
 
 
 @dataclass(slots=True)
@@ -76,147 +68,139 @@ def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
 
 
 class _Listing:
-    """The keys that a KEYS, SCAN or DBSIZE in a script or transaction has found so far: those that the user may read,
-    and that match the pattern of `options`.
+    """Finds the keys that match `pattern`, and that the user may read. A key that it returns may have been deleted.
+
+    It keeps no reference to the view, because the cycle would delay the release of the call's memory.
     """
 
-    def __init__(self, view: SlotView, name: str, options: ScanOptions) -> None:
+    def __init__(self, view: SlotView, name: str, pattern: GlobPattern) -> None:
         """`name` is the command's name, for error messages. Raises: `InvalidRequest` if the database is sharded."""
         if not is_pinned(view.call.namespace):
             raise refusal(f"ERR raftcache does not allow '{name}' in a script here. {SHARDED_HINT}")
-        rights = view.call.rights
+        rights, prefix = view.call.rights, key_prefix(pattern)
+        self.pattern = pattern
         self.readable = PrefixSet([b""]) if rights == UNCHECKED else decode_key_rights(rights).readable
-        self._view = view
-        self._options = options
-        self._candidates: dict[bytes, None] = {}
-        self._passed_keys = 0
-        self._passed_bytes = 0
+        self.ranges = self.readable.intersect(prefix, prefix_end(prefix))[::-1]
+        """The readable ranges under the pattern's literal prefix that `next_stored` has yet to finish, in reverse."""
+        self._start = b""
+        self._created_count = 0
 
-    def add_by_prefix(self, most: int) -> Generator[None, None, bool]:
-        """Adds the matching keys among those that begin with the pattern's literal prefix, and returns True. If more
-        than `most` keys have that prefix, it adds nothing and returns False.
-        """
-        prefix, keys = key_prefix(self._options.pattern), []
-        page_keys = keys_per_page(self._options.pattern)
-        for lo, hi in self.readable.intersect(prefix, prefix_end(prefix)):
-            start, more = b"", True
-            while more:
-                page = self._read(
-                    Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, False, self._view.call.namespace, start)
-                )
-                assert isinstance(page, ScanResult), type(page)
-                keys += [entry.key for entry in page.entries]
-                if len(keys) > most:
-                    return False
-                start, more = page.next_key, page.more
-                yield
-        yield from self._add(keys + [key for key in self._view.changed_keys() if key.startswith(prefix)])
-        return True
-
-    def add_by_cursor(self) -> Generator[None, None, int]:
-        """Adds one page of keys from the SCAN cursor on, and returns the next cursor, or 0 at the end. If the user may
-        read only some keys, the page covers the next `SCAN_WINDOW_SLOTS` slots, regardless of COUNT.
-        """
-        options, keys = self._options, []
-        lo = reached = min(max(1, options.cursor), CURSOR_END)
-        hi, page_keys = CURSOR_END, min(options.count, keys_per_page(options.pattern))
-        if not self.readable.everything:
-            hi, page_keys = (
-                min(hi, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS),
-                keys_per_page(options.pattern),
-            )
-        while reached < hi:
-            page = self._read(ListKeys(reached, hi, page_keys, self._view.call.namespace))
-            assert isinstance(page, ListKeysResult), type(page)
-            if page.next_cursor == reached:
-                # The leader is building its index of cursors, a part with each call.
-                return lo
-            keys += page.keys
-            reached = page.next_cursor
-            yield
-            if self.readable.everything:
-                break
-        yield from self._add(
-            keys + [key for key in self._view.changed_keys() if lo <= cursor_of(stored_key(key)) < reached]
+    def next_stored(self, view: SlotView) -> list[bytes]:
+        """Returns the matches in the next page of `ranges`."""
+        lo, hi = self.ranges[-1]
+        page = view.list_keys(
+            Scan(lo, hi, PAGE_KEYS_MAX, PAGE_KEY_BYTES_MAX, True, False, view.call.namespace, self._start)
         )
-        return reached % CURSOR_END
+        assert isinstance(page, ScanResult), type(page)
+        self._start = page.next_key if page.more else b""
+        if not page.more:
+            self.ranges.pop()
+        return self.matches(view, [entry.key for entry in page.entries])
 
-    def selected(self) -> Generator[None, None, list[bytes]]:
-        """Returns the found keys that have the wanted type, except those that the script or transaction has deleted."""
-        keys = []
-        for position, key in enumerate(self._candidates):
-            item = self._view.get(key)
-            if item is not None and self._options.wants(item.value_type):
-                keys.append(key)
-            if position % 16 == 15:
-                yield
-        return keys
+    def newly_created(self, view: SlotView) -> list[bytes]:
+        """Returns the matches among the keys that the batch has created since the last call of this method."""
+        keys = view.created_keys(self._created_count)
+        self._created_count += len(keys)
+        return self.matches(view, keys)
 
-    def _add(self, keys: list[bytes]) -> Generator[None, None, None]:
-        """Adds those of `keys` that the user may read and that match the pattern."""
-        for position, key in enumerate(keys):
-            if self.readable.contains(key):
-                self._count_examined(1 + len(key) // _COUNTED_KEY_BYTES, 0)
-                if self._options.pattern.matches(key):
-                    self._candidates[key] = None
-            if position % 16 == 15:
-                yield
+    def matches(self, view: SlotView, keys: list[bytes]) -> list[bytes]:
+        """Returns those of `keys` that match."""
+        found = []
+        for key in keys:
+            view.meter.count_scan((MATCH_WORK_BYTES + len(key)) * self.pattern.match_cost)
+            if self.pattern.matches(key) and self.readable.contains(key):
+                found.append(key)
+        return found
 
-    def _read(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
-        """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has examined too many keys or bytes."""
-        page, work_bytes = self._view.list_keys(operation)
-        self._count_examined(0, work_bytes)
-        return page
-
-    def _count_examined(self, keys: int, work_bytes: int) -> None:
-        """Counts keys matched and bytes read. Raises: `BatchTooLarge` past `EXAMINED_KEYS_MAX` or
-        `EXAMINED_BYTES_MAX`.
-        """
-        self._passed_keys += keys * self._options.pattern.match_cost
-        self._passed_bytes += work_bytes
-        if self._passed_keys > EXAMINED_KEYS_MAX or self._passed_bytes > EXAMINED_BYTES_MAX:
-            raise _too_many_keys()
+    def existing(self, view: SlotView) -> list[bytes]:
+        """Returns all matches that exist."""
+        found: dict[bytes, None] = {}
+        while True:
+            is_last = not self.ranges
+            for key in paced(self.newly_created(view) if is_last else self.next_stored(view)):
+                if view.find(key) is not None:
+                    found[key] = None
+            if is_last:
+                return list(found)
 
 
-def _too_many_keys() -> BatchTooLarge:
-    return BatchTooLarge(
-        f"in a script or transaction, one command may pass over at most {EXAMINED_KEYS_MAX} keys or "
-        f"{EXAMINED_BYTES_MAX} bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"
-    )
+class _Scan:
+    """The matches that consecutive SCANs of a call with one pattern have found, in the order of their cursors.
 
-
-def _all_matches(listing: _Listing) -> Generator[None, None, list[bytes]]:
-    """Returns all keys that `listing` selects. Raises: `BatchTooLarge` if it would have to examine too many."""
-    if not (yield from listing.add_by_prefix(EXAMINED_KEYS_MAX)):
-        raise _too_many_keys()
-    return (yield from listing.selected())
-
-
-def run_keys(view: SlotView, glob: bytes) -> Steps:
-    """Runs KEYS on `view`, and returns the keys that match the pattern."""
-    return (yield from _all_matches(_Listing(view, "keys", ScanOptions(0, GlobPattern(glob), 0, None))))
-
-
-def run_scan(view: SlotView, start: int, reader: ArgumentReader) -> Steps:
-    """Runs SCAN on `view`, and returns the next cursor and the keys found. If at most one page of keys begins with the
-    pattern's literal prefix, a new scan returns all matches at once, without examining the rest of the database.
+    A cursor is the hash of a key, so the keys behind it can be found in two ways: by reading the whole database in
+    that order, or by reading all keys under the pattern's prefix. Either may be far cheaper, so a scan takes turns.
     """
-    options = parse_scan(start, reader)
-    listing, cursor = _Listing(view, "scan", options), 0
-    if options.cursor or not (yield from listing.add_by_prefix(PAGE_KEYS_MAX // options.pattern.match_cost)):
-        cursor = yield from listing.add_by_cursor()
-    return [b"%d" % cursor, (yield from listing.selected())]
+
+    def __init__(self, listing: _Listing) -> None:
+        self.listing = listing
+        self.size = 0
+        """The bytes that the matches count for in the call's meter."""
+        self._matches = ScoredKeySet()
+
+    def page(self, view: SlotView, lo: int) -> tuple[int, list[bytes]]:
+        """Returns the next cursor, and about `PAGE_KEYS_MAX` matches from the cursor `lo` on."""
+        self._add(view, self.listing.newly_created(view))
+        hi, last = self._search(view, lo), 0
+        keys: list[bytes] = []
+        for cursor, key in self._matches.since(lo):
+            # Keys with the same cursor belong in one reply.
+            if cursor >= hi or (len(keys) >= PAGE_KEYS_MAX and cursor != last):
+                return min(cursor, hi), keys
+            view.meter.pace(len(key))
+            keys.append(key)
+            last = cursor
+        return hi, keys
+
+    def _search(self, view: SlotView, lo: int) -> int:
+        """Looks for more than a page of matches from `lo` on, and returns the cursor up to which all are known."""
+        listing, hi, found, pages = self.listing, lo, 0, 0
+        while listing.ranges:
+            # A cursor at which the search gives up may be that of a forbidden key.
+            if hi == CURSOR_END or found > PAGE_KEYS_MAX or (pages == SCAN_PAGES_MAX and listing.readable.everything):
+                return hi
+            self._add(view, listing.next_stored(view))
+            if listing.ranges:
+                page = view.list_keys(ListKeys(hi, CURSOR_END, PAGE_KEYS_MAX, view.call.namespace))
+                assert isinstance(page, ListKeysResult), type(page)
+                keys = listing.matches(view, page.keys)
+                self._add(view, keys)
+                hi, found, pages = page.next_cursor, found + len(keys), pages + 1
+        return CURSOR_END
+
+    def _add(self, view: SlotView, keys: list[bytes]) -> None:
+        for key in paced(keys):
+            cursor = cursor_of(stored_key(key))
+            if not self._matches.has(cursor, key):
+                view.meter.count_read(16 + len(key))
+                self.size += 16 + len(key)
+                self._matches.add(cursor, key)
 
 
-def run_dbsize(view: SlotView) -> Steps:
+def run_keys(view: SlotView, glob: bytes) -> object:
+    """Runs KEYS on `view`, and returns the keys that match the pattern."""
+    return _Listing(view, "keys", GlobPattern(glob)).existing(view)
+
+
+def run_scan(view: SlotView, start: int, reader: ArgumentReader) -> object:
+    """Runs SCAN on `view`, and returns the next cursor and the keys found. It ignores COUNT, because a script's calls
+    cost far more than in Redis.
+    """
+    options, scan = parse_scan(start, reader), view.last_scan
+    if not isinstance(scan, _Scan) or scan.listing.pattern.glob != options.pattern.glob:
+        view.meter.release_read(scan.size if isinstance(scan, _Scan) else 0)
+        scan = _Scan(_Listing(view, "scan", options.pattern))
+        view.last_scan = scan
+    cursor, matches = scan.page(view, min(max(1, start), CURSOR_END))
+    keys: list[object] = [
+        key for key in paced(matches) if (item := view.find(key)) is not None and options.wants(item.value_type)
+    ]
+    return [b"%d" % (cursor % CURSOR_END), view.meter.encode_array(keys, view.protocol)]
+
+
+def run_dbsize(view: SlotView) -> object:
     """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
-    listing = _Listing(view, "dbsize", ScanOptions(0, GlobPattern(b"*"), 0, None))
-    return view.key_count() if listing.readable.everything else len((yield from _all_matches(listing)))
-
-
-def keys_per_page(pattern: GlobPattern) -> int:
-    """Returns how many keys can be matched against `pattern` in one event-loop iteration."""
-    return max(1, PAGE_KEYS_MAX // pattern.match_cost)
+    listing = _Listing(view, "dbsize", GlobPattern(b"*"))
+    return view.key_count() if listing.readable.everything else len(listing.existing(view))
 
 
 def key_prefix(pattern: GlobPattern) -> bytes:

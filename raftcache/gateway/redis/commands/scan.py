@@ -23,10 +23,9 @@ from raftcache.gateway.fanout import Rounds, draw_key, result_as, shards_of_name
 from raftcache.gateway.redis.commands.arguments import CURSOR
 from raftcache.gateway.redis.commands.key_listing import (
     CURSOR_END,
-    SCAN_WINDOW_SLOTS,
+    SCAN_PAGES_MAX,
     ScanOptions,
     key_prefix,
-    keys_per_page,
     parse_scan,
     run_keys,
     run_scan,
@@ -54,8 +53,10 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.operations import KeyEntry, ListKeys, ListKeysResult, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
-SCAN_PAGES_MAX: Final = 32
-"""The most pages that one SCAN reads, whatever its COUNT, even if it has found no key."""
+SCAN_WINDOW_SLOTS: Final = 256
+"""The most slots that one SCAN covers for a user who may read only some keys. This bounds the work on forbidden keys to
+a 64th of them. The cursor advances by whole windows, so it reveals nothing about those keys.
+"""
 
 
 class _FoundKeys:
@@ -79,6 +80,11 @@ class _FoundKeys:
 
     def release(self) -> None:
         self._client.charge(-self._size)
+
+
+def keys_per_page(pattern: GlobPattern) -> int:
+    """Returns how many keys can be matched against `pattern` in one event-loop iteration."""
+    return max(1, PAGE_KEYS_MAX // pattern.match_cost)
 
 
 def _namespace(client: RedisClient) -> int:

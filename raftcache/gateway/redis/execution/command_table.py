@@ -360,7 +360,7 @@ class CommandTable:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
             view.meter.count_scan(WORK_UNIT_BYTES)
             is_long = len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and command.is_long(arguments)
-            if (is_long or view.may_suspend) and command.needs is not RequiredRight.EVAL:
+            if (is_long or view.may_suspend or command.lists_keys) and command.needs is not RequiredRight.EVAL:
                 return SteppedReply(suspendable(partial(_run_with_pauses, command, view, arguments)))
             reply: Any = _run(command, view, arguments)
             # Compiled generators have no common class.

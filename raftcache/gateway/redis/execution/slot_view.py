@@ -203,6 +203,12 @@ class SlotView:
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
         """The changed keys that got a new value and not just a new TTL, each with the bytes counted for it."""
+        self._created: list[bytes] = []
+        """The keys whose first change was a write, in order. They include all that the commands have created."""
+        self._key_count: int | None = None
+        """The result of `key_count`, which is kept up to date once a command has asked for it."""
+        self.last_scan: object = None
+        """What the last SCAN has found out for the next one (see `key_listing`)."""
 
     @property
     def now_ms(self) -> int:
@@ -320,32 +326,44 @@ class SlotView:
             batch.peeked[key] = entry
         return _view_entry_of(entry)
 
-    def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult | ListKeysResult, int]:
-        """Lists the next keys of a pinned namespace. Returns them, and the work that this took, in bytes.
+    def list_keys(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
+        """Lists the next keys of a pinned namespace.
 
-        The batch's commit will fail if a key is created meanwhile. The list ignores uncommitted writes, so only `get`
+        The batch's commit will fail if a key is created meanwhile. The list ignores uncommitted writes, so only `find`
         tells whether a listed key still exists.
         """
         self._batch.require_key_set(with_count=False)
         page, work_bytes = self._batch.reader.list_keys(operation)
         self.meter.count_page_read(work_bytes)
-        return page, work_bytes
+        return page
 
-    def changed_keys(self) -> list[bytes]:
-        """Returns the keys that these commands or the earlier ones of their batch have written or deleted."""
-        return [*self._batch.changed, *self._changed]
+    def created_keys(self, start: int) -> list[bytes]:
+        """Returns the keys that the batch may have created so far, except the first `start`, which it returned before."""
+        earlier = self._batch.written
+        return self._created[start - len(earlier) :] if start else sorted(earlier) + self._created
 
     def key_count(self) -> int:
         """Returns the number of keys in a pinned namespace, including the effect of the commands so far. As in DBSIZE,
         expired keys count until they are removed. The batch's commit will fail if another writer creates or removes a
         key meanwhile.
         """
-        batch = self._batch
-        count = batch.require_key_set(with_count=True)
-        for key, item in (batch.changed | self._changed).items():
-            self.meter.count_page_read(0)
-            count += int(item is not None) - int(batch.reader.is_stored(key, batch.namespace))
-        return count
+        if self._key_count is None:
+            count = self._batch.require_key_set(with_count=True)
+            for key, item in self._batch.changed.items():
+                count += int(item is not None) - int(self._is_stored(key))
+            for key, item in self._changed.items():
+                count += int(item is not None) - int(self._counted_before(key))
+            self._key_count = count
+        return self._key_count
+
+    def _counted_before(self, key: bytes) -> bool:
+        """Returns whether `key` counted in `key_count` when this call began."""
+        earlier = self._batch.changed
+        return earlier[key] is not None if key in earlier else self._is_stored(key)
+
+    def _is_stored(self, key: bytes) -> bool:
+        self.meter.count_page_read(0)
+        return self._batch.reader.is_stored(key, self._batch.namespace)
 
     def look_up(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry, or None if it is absent, and counts a keyspace hit or miss for INFO."""
@@ -433,21 +451,29 @@ class SlotView:
         size = KEY_BYTES + len(key) + len(item.value)
         self.meter.count_write(size, replaced=self._written.get(key, 0))
         self._written[key] = size
-        self._changed[key] = None if item.expiry.left_ms < 0 else item
+        if key not in self._changed:
+            self._created.append(key)
+        self._change(key, None if item.expiry.left_ms < 0 else item)
+
+    def _change(self, key: bytes, item: ViewEntry | None) -> None:
+        if self._key_count is not None:
+            counted = self._changed[key] is not None if key in self._changed else self._counted_before(key)
+            self._key_count += int(item is not None) - int(counted)
+        self._changed[key] = item
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
         item = self.find(key)
         if item is not None:
             changed = ViewEntry(item.value, expiry, item.value_type, item.collection, item.lacks_content)
-            self._changed[key] = None if expiry.left_ms < 0 else changed
+            self._change(key, None if expiry.left_ms < 0 else changed)
 
     def delete(self, key: bytes) -> bool:
         """Deletes the key in this view, and returns whether it existed."""
         if self.find(key) is None:
             return False
         self.meter.count_write(0, replaced=self._written.pop(key, 0))
-        self._changed[key] = None
+        self._change(key, None)
         return True
 
     def publish(self, message: bytes) -> None:

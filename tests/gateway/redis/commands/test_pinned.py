@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.config.settings import RedisSection
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.commands import key_listing
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.shard.request import CallbackSink, ReplySink, Request
@@ -208,14 +208,42 @@ def test_a_listing_leaves_out_the_keys_of_other_users() -> None:
     assert [b"1", [b"m:a"], [b"0", [b"m:a"]], 1] == replies[-1]
 
 
+@pytest.mark.slow
+def test_a_scan_in_a_script_returns_a_thousand_keys_whatever_its_count(wire: Wire) -> None:
+    """Another script can go on from its cursor."""
+    keys = [b"m:%d" % number for number in range(2100)]
+    wire.call([b"MSET", *[word for key in keys for word in (key, b"")]])
+    cursor, pages = b"0", []
+    while cursor != b"0" or not pages:
+        cursor, page = wire.call([*script("return redis.call('scan', ARGV[2], 'count', 1)"), cursor])
+        pages.append(page)
+    assert [1000, 1000, 100] == [len(page) for page in pages]
+    assert sorted(keys) == sorted(key for page in pages for key in page)
+
+
 @pytest.mark.interpreted
-def test_a_listing_passes_over_a_bounded_number_of_keys(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys with another prefix do not count, and a transaction without commands on keys has no such limit."""
-    monkeypatch.setattr(key_listing, "EXAMINED_KEYS_MAX", 3)
-    wire.call("MSET a1 1 a2 1 b1 1 b2 1")
-    assert "may pass over at most" in wire.pipeline("MULTI", "DEL a1", "KEYS *x", "EXEC")[-1]
-    assert [b"1", [b"a1", b"a2"]] == wire.pipeline("MULTI", "GET a1", "KEYS a*", "EXEC")[-1]
-    assert [[]] == wire.pipeline("MULTI", "KEYS *x", "EXEC")[-1]
+@pytest.mark.slow
+def test_a_scan_does_work_only_for_the_keys_under_its_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The script deletes and counts as it goes. The work limit is too low to pass over all keys, or over the deleted
+    ones for each page.
+    """
+    monkeypatch.setattr(key_listing, "PAGE_KEYS_MAX", 4)
+    wire = RedisServers(kind="pinned", limits=LimitsSection(redis_call_work_max=1000)).connect()
+    for prefix in b"abcdefghijklmnop":
+        wire.call([b"MSET", *[word for number in range(150) for word in (b"%c:%d" % (prefix, number), b"")]])
+    clear = SCAN_ALL.replace("found[#found + 1] = key", "redis.call('del', key) found = redis.call('dbsize')")
+    assert 15 * 150 == wire.call(script(clear % "c:*"))
+    assert "limits.redis_call_work_max" in wire.pipeline("MULTI", "DEL a:1", *["KEYS *x"] * 3, "EXEC")[-1]
+
+
+def test_later_listings_see_the_writes_between_them(wire: Wire) -> None:
+    """SCAN and DBSIZE continue from what they have found before."""
+    wire.call("MSET a 1 b 1")
+    writes = ["SET c 1", "DEL a", "SET a 2", "SET a 3", "PEXPIRE c 0", "SADD d x", "SREM d x", "SET e 1 PXAT 1"]
+    replies = wire.pipeline("MULTI", *[each for write in writes for each in (write, "SCAN 0", "DBSIZE")], "EXEC")[-1]
+    expected = [b"abc", b"bc", b"abc", b"abc", b"ab", b"abd", b"ab", b"ab"]
+    assert expected == [b"".join(sorted(keys)) for _, keys in replies[1::3]]
+    assert [len(each) for each in expected] == replies[2::3]
 
 
 def interfere(servers: RedisServers, write: Callable[[int, int], Operation], most: int) -> list[Request]:
