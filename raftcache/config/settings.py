@@ -760,9 +760,9 @@ class RedisSection:
         metadata=_duration_ms(
             20,
             2000,
-            description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes "
-            "about 25 us of it. The other scripts of the same user, and the transactions of the same "
-            "slot, wait while one runs.",
+            description="The CPU time after which a Lua script is stopped, without effect. A script gets 0.1 ms more "
+            "for each redis.call, and 1 s more for each MB that it receives or sends, up to 2 minutes. The other "
+            "scripts of the same user, and the transactions of the same slot, wait while one runs.",
         ),
     )
 

@@ -79,7 +79,7 @@ class RedisServer:
             limiter.on_bug,
             cpu_ms=settings.script_cpu_ms,
             memory_bytes=settings.script_memory_bytes,
-            message_bytes_max=gateway.limits.batch_reply_bytes_max,
+            message_bytes_max=gateway.limits.redis_call_bytes_max,
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)

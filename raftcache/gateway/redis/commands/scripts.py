@@ -14,6 +14,7 @@ Each user has its own part of the cache and its own Lua process. A script can us
 use, whether it has declared them or not.
 """
 
+import hashlib
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -23,6 +24,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import (
     STEP_ARGUMENTS_MAX,
     CommandCall,
@@ -35,6 +37,7 @@ from raftcache.gateway.redis.execution.command_table import (
 )
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.limits import PAUSE_BYTES, WORK_UNIT_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
@@ -76,6 +79,8 @@ RIGHTS_CACHED_MAX: Final = 256
 """The most decoded `KeyRights` that a leader caches. Beyond that, all are forgotten."""
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """The maximum encoded size of `KeyRights` that are cached. Larger rights are decoded again for each script."""
+WORK_UNIT_ARGUMENTS: Final = 8
+"""So many arguments of a `redis.call` count as a unit of work. Unlike a client's arguments, no other limit sums them."""
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
@@ -116,10 +121,13 @@ class _ScriptBridge:
             return []
         if kind == b"source":
             return [_parse_shebang(self._source)[0]]
-        if kind not in (b"call", b"post"):
-            return [self._name if kind == b"name" else sha1_hex(request[1])]
-        protocol = 3 if request[1] == b"3" else 2
+        if kind == b"name":
+            return [self._name]
         try:
+            if kind == b"sha1":
+                digest = self._step(self._steps or _sha1_in_steps(request[1], self._view.meter))
+                return [digest] if isinstance(digest, bytes) else None
+            protocol = 3 if request[1] == b"3" else 2
             reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
             if self._steps is not None:
                 return None
@@ -151,6 +159,7 @@ class _ScriptBridge:
     def _call(self, arguments: list[bytes], protocol: int) -> object:
         """Runs one `redis.call`, or the first `_step` of a long one. Returns its reply or its `CommandError`."""
         self._view.protocol = protocol
+        self._view.meter.count_scan(len(arguments) // WORK_UNIT_ARGUMENTS * WORK_UNIT_BYTES)
         try:
             self._check(arguments)
             reply = self._table.run(self._view, arguments)
@@ -297,8 +306,8 @@ class ScriptCommands:
         bridge = _ScriptBridge(self._table, view, source, name, self._rights_of(view.call), writes=writes)
         if transcript is None:
             self._speculator.count_ordinary_run(view.call.user, code)
-            request = [b"", b"named", name, b"%d" % view.call.protocol, key_count, *inputs]
-            return DeferredReply(partial(self._start_script, bridge, view.call, request))
+            inputs[:0] = [b"", b"named", name, b"%d" % view.call.protocol, key_count]  # A copy could take 20 ms.
+            return DeferredReply(partial(self._start_script, bridge, view.call, inputs))
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
         self._speculator.back_off(view.call.user, code)
@@ -459,6 +468,17 @@ class ScriptCommands:
         return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))
 
 
+def _sha1_in_steps(data: bytes, meter: CostMeter) -> Steps:
+    """Runs `redis.sha1hex`."""
+    digest = hashlib.sha1(usedforsecurity=False)
+    meter.count_scan(len(data))
+    for at in range(0, len(data), PAUSE_BYTES):
+        if at:
+            yield
+        digest.update(data[at : at + PAUSE_BYTES])
+    return digest.hexdigest().encode()
+
+
 def _user_of(client: RedisClient) -> int:
     return client.access.permissions.user_id
 
@@ -487,7 +507,7 @@ def _eval_keys(script: bytes, key_count: bytes, inputs: list[bytes], may_write: 
         raise CommandError("ERR Number of keys can't be negative")
     if count > len(inputs):
         raise CommandError("ERR Number of keys can't be greater than number of args")
-    return [key for key in inputs[:count] if key]
+    return [key for key in paced(inputs[:count]) if key]
 
 
 def _parse_shebang(source: bytes) -> tuple[bytes, list[bytes]]:

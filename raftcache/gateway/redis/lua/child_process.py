@@ -4,19 +4,23 @@ reference, which compiled classes do not allow.
 
 import os
 import select
+import struct
 import subprocess
 import sys
 import weakref
+from collections.abc import Generator, Iterator
 from importlib.util import find_spec
-from io import FileIO
+from io import BytesIO, FileIO
 from pathlib import Path
-from struct import Struct
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.redis.execution.limits import check_reply_bytes
+from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX
+from raftcache.gateway.redis.execution.limits import check_call_bytes
 from raftcache.gateway.redis.protocol.packing import pack, unpack
+from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES
 
-_LENGTH = Struct("<I")
+PIPE_BYTES = 64 << 10
+"""The capacity of a pipe, and so the most bytes of a message that one step handles."""
 
 
 class LuaProcess:
@@ -26,7 +30,8 @@ class LuaProcess:
     """
 
     def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
-        self._message_bytes_max = message_bytes_max
+        self.is_exiting = False
+        """Whether the process has sent its last reply."""
         lupa = find_spec("lupa")
         if lupa is None or lupa.origin is None:
             raise InvalidRequest("scripts need the package lupa on every node: it comes with the extra `server`")
@@ -49,53 +54,98 @@ class LuaProcess:
         assert self._process.stdin is not None
         self._input = self._process.stdin.fileno()
         os.set_blocking(self._input, False)
-        self._readable, self._writable = select.poll(), select.poll()
-        self._readable.register(ours, select.POLLIN)
+        self._writable = select.poll()
         self._writable.register(self._input, select.POLLOUT)
         self._unsent: bytes | memoryview = b""
-        self._chunk = memoryview(bytearray(1 << 16))
-        self._received = bytearray()
+        self._later_pieces: Iterator[bytes] = iter(())
+        self._incoming = _MessageReader(self._output).messages(message_bytes_max)
 
     def send(self, message: list[bytes]) -> None:
         """Begins to write a message for which the process waits. `receive` writes the rest. Raises: `OSError`."""
-        self._write(pack(message))
+        if len(message) <= AT_ONCE_MAX and sum(map(len, message)) <= PIPE_BYTES:
+            self._write(pack(message))
+        else:
+            self._later_pieces = _packed_pieces(message)
+            self._write(next(self._later_pieces))
 
     def _write(self, data: bytes | memoryview) -> None:
         size = os.write(self._input, data)
-        self._unsent = memoryview(data)[size:] if size < len(data) else b""
+        self._unsent = memoryview(data)[size:] if size < len(data) else next(self._later_pieces, b"")
 
     def receive(self) -> list[bytes] | None:
         """Returns the process's next message, or None if that is not complete after about a millisecond.
 
         Raises: `OSError` if the process has ended; `BatchTooLarge` for a message above `message_bytes_max`.
         """
-        if self._unsent:
-            if self._writable.poll(1):
-                self._write(self._unsent)
-            return None
-        message = self._take_message() if self._received else None
-        if message is None and self._readable.poll(1):
-            if not (size := self._output.readinto(self._chunk)):
-                raise BrokenPipeError
-            if not self._received and _LENGTH.unpack_from(self._chunk)[0] == size - 4 <= self._message_bytes_max:
-                return unpack(self._chunk[4:size].tobytes())  # Most reads bring exactly one message.
-            self._received += self._chunk[:size]
-            return self._take_message()
-        return message
-
-    def _take_message(self) -> list[bytes] | None:
-        size = int.from_bytes(self._received[:4], "little")
-        check_reply_bytes(size, self._message_bytes_max)
-        if len(self._received) < 4 + size:
-            return None
-        data = bytes(memoryview(self._received)[4 : 4 + size])
-        del self._received[: 4 + size]
-        return unpack(data)
+        if not self._unsent:
+            return next(self._incoming)
+        if self._writable.poll(1):
+            self._write(self._unsent)
+        return None
 
     def end(self) -> int:
         """Kills the process unless it has already exited, and returns its exit status."""
         self._end()
         return self._process.wait()
+
+
+def _packed_pieces(parts: list[bytes]) -> Iterator[bytes]:
+    """Yields `pack(parts)` in pieces, none of which is empty. It copies no long part."""
+    yield struct.pack("<I", len(parts))
+    for at in range(0, len(parts), AT_ONCE_MAX):
+        some = parts[at : at + AT_ONCE_MAX]
+        yield struct.pack(f"<{len(some)}I", *map(len, some))
+    for at in range(0, len(parts), AT_ONCE_MAX):
+        some = parts[at : at + AT_ONCE_MAX]
+        yield from [b"".join(some)] if 0 < sum(map(len, some)) <= PIPE_BYTES else filter(None, some)
+
+
+class _MessageReader:
+    """Reads the messages of the process. Its generators yield None where the caller may pause."""
+
+    def __init__(self, pipe: FileIO) -> None:
+        self._pipe = pipe
+        self._readable = select.poll()
+        self._readable.register(pipe, select.POLLIN)
+        self._buffer = memoryview(bytearray(PIPE_BYTES))
+        self._unread = BytesIO()
+
+    def messages(self, bytes_max: int) -> Iterator[list[bytes] | None]:
+        """Yields each message as soon as it is complete."""
+        while True:
+            size = int.from_bytes((yield from self._read(4)), "little")
+            if size <= PIPE_BYTES // 16:
+                yield unpack((yield from self._read(size)))
+            else:
+                yield (yield from self._read_parts(size, bytes_max))
+
+    def _read_parts(self, size: int, bytes_max: int) -> Generator[None, None, list[bytes]]:
+        """Does in steps what `unpack` does with the next `size` bytes."""
+        count = int.from_bytes((yield from self._read(4)), "little")
+        check_call_bytes("passes on", size + ARGUMENT_OVERHEAD_BYTES * count, bytes_max)
+        parts, left = [], size - 4 - 4 * count
+        for (length,) in struct.iter_unpack("<I", (yield from self._read(4 * count))):
+            if (left := left - length) < 0:
+                raise ValueError(f"a message of the Lua process has more than its {size} bytes")
+            parts.append((yield from self._read(length)))
+            if not len(parts) % AT_ONCE_MAX:
+                yield None
+        return parts
+
+    def _read(self, size: int) -> Generator[None, None, bytes]:
+        data = self._unread.read(size)
+        if len(data) == size:
+            return data
+        whole = BytesIO()
+        whole.write(data)
+        while True:
+            if self._readable.poll(1):
+                self._unread = BytesIO(self._buffer[: self._pipe.readinto(self._buffer)])
+                if not whole.write(self._unread.read(size - whole.tell())):
+                    raise BrokenPipeError
+                if whole.tell() == size:
+                    return whole.getvalue()
+            yield None
 
 
 def _kill(child: "subprocess.Popen[bytes]", output: FileIO) -> None:

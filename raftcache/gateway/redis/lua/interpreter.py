@@ -7,7 +7,7 @@ The price is a round trip for each command whose reply a script uses, which `spe
     node ── "", `named`, SHA-1, protocol, number of keys, keys, arguments ──► process
          ◄── a request: `source`, `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)
          ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
-         ◄── `reply`
+         ◄── `reply`, and `last` if the process exits to release its memory
 
 The process asks for the `source` unless it has compiled that script before. The node may instead send the source in
 place of the first three parts. SCRIPT LOAD sends only the source, which is then compiled and not run.
@@ -180,8 +180,11 @@ class LuaInterpreter:
 
     def _process_of(self, user: int) -> LuaProcess:
         """Returns the idle process of `user`, or starts a new one. Raises: `OSError`; `InvalidRequest` without Lua."""
-        if user in self._idle:
-            return self._idle.pop(user)
+        process = self._idle.pop(user, None)
+        if process is not None:
+            if not process.is_exiting:
+                return process
+            process.end()
         if len(self._idle) + self._running_count >= PROCESSES_MAX:
             self._idle.popitem(last=False)[1].end()
         return LuaProcess(
@@ -203,6 +206,7 @@ class LuaInterpreter:
         message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":
+                process.is_exiting = len(message) > 2
                 return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
             response = [] if late and message[0] in (b"call", b"post") else script.respond(message)
             scripts.request = message if response is None else None
@@ -220,9 +224,9 @@ class LuaInterpreter:
         if status in (0, -signal.SIGKILL, -signal.SIGTERM):
             return Unavailable(f"the process that runs scripts was killed, or cannot start: {error!r}")
         if status == -signal.SIGPROF:
-            why = f"it used more than {self._cpu_ms} ms of CPU time (redis.script_cpu_ms)"
+            why = f"it used more than {self._cpu_ms} ms of CPU time beyond the allowance for its data (redis.script_cpu_ms)"
         elif status == EXIT_NO_MEMORY:
-            why = f"it used more than {self._memory_bytes} bytes of memory"
+            why = f"it used more than {self._memory_bytes} bytes of memory (redis.script_memory_bytes)"
         else:
             why = f"Lua crashed with status {status}"
         return InvalidRequest(f"the script was stopped and had no effect: {why}")

@@ -1,8 +1,8 @@
 """The program of the child process, which runs Lua scripts until its standard input closes.
 
 Its arguments are the directory that contains `lupa`, the CPU time per script in milliseconds, the memory limit in
-bytes, and the file descriptor for its messages. Lua reads and writes the messages itself (`sandbox.lua`), so no Python
-object ever enters it. The kernel enforces the time limit.
+bytes, and the file descriptor for its messages. Lua reads and writes the messages itself (`sandbox.lua`), and no Python
+object is within a script's reach. The kernel enforces the time limit.
 
 A script that exploits a bug in Lua controls this process. A seccomp filter leaves it nothing but its own memory and its
 pipes. This file imports only the standard library.
@@ -53,7 +53,7 @@ def main(packages: str, cpu_ms: int, memory_bytes: int, output: int) -> None:
     seed = int.from_bytes(os.urandom(4), signed=True)
     # Error messages show the name of the chunk, which must not be a path of the server.
     with open(directory + b"/sandbox.lua", "rb") as sandbox:
-        serve_one = lua.execute(sandbox.read(), directory, seed, name="=sandbox")
+        serve_one = lua.execute(sandbox.read(), directory, seed, memory_bytes, extend_cpu_limit, name="=sandbox")
     # Standard output is /dev/null until now, so that nothing that prints at the start reaches the node.
     lua.execute("io.flush()")
     os.dup2(1, 2)  # An exploit must not write to the node's log.
@@ -68,6 +68,12 @@ def main(packages: str, cpu_ms: int, memory_bytes: int, output: int) -> None:
     while True:
         signal.setitimer(signal.ITIMER_PROF, cpu_ms / 1000)
         serve_one()
+
+
+def extend_cpu_limit(seconds: float) -> None:
+    """Gives the running script more CPU time."""
+    left, _ = signal.setitimer(signal.ITIMER_PROF, seconds)
+    signal.setitimer(signal.ITIMER_PROF, left + seconds)
 
 
 def seccomp_problem() -> str:

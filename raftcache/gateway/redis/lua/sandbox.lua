@@ -6,7 +6,7 @@
 -- - Each table that it can access is created for its run, so not even `rawset` leaves a trace for the next script.
 -- - A message is read or written completely, or the process exits.
 
-local directory, first_seed = ...
+local directory, first_seed, memory_bytes, extend_cpu_limit = ...
 local function library(name, ...)
   local file = assert(io.open(directory .. "/" .. name .. ".lua"))
   local text = file:read("*a")
@@ -22,17 +22,49 @@ local resp = library("resp")
 local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
 local KEPT_KIB_MAX = 4096 -- Memory kept between scripts (compiled code and garbage), which the next script cannot use.
+local RETAINED_KIB_MAX = 65536 -- The process exits after a script that has used more, because `malloc` would keep much of it.
 local UNPACKED_MAX = 7997 -- The 8,000 stack slots of a C function, less the arguments of `unpack`.
 local SOURCE = "@user_script"
 local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
 local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
 local PART_BYTES = 32 -- What each part of a transcript counts for besides its own bytes.
 local POSTED_MAX = 256 -- After so many posted calls in a row, one waits, so that a script learns that it must abort.
+local EARNED_US_MAX = 120e6 -- The most CPU time that a script gets beyond `redis.script_cpu_ms`.
+local CALL_US, PART_US, BYTE_US = 100, 4, 1 -- The time earned, with room for a slow machine, and for `cjson` on each byte.
+local GRANT_US = 10000 -- Earned time is granted in amounts of at least this, because that takes system calls.
 
 local globals, protocol, seeded -- The state of the running script.
 local posted -- The number of calls that it has posted since the node's last response, or nil if it may post none.
 local entries -- During speculative runs, the keys that `predict` knows; otherwise nil.
 local transcript, transcript_bytes -- The parts of the speculative run's transcript so far, or nil once it is given up, and their size.
+
+-- CPU time and memory ------------------------------------------------------------------------------------------------
+
+local earned_us, granted_us, collect_at_kib
+local peak_kib = 0
+
+local function or_exit(ok, result)
+  if not ok then os.exit(result == NO_MEMORY and EXIT_NO_MEMORY or 1) end
+  return result
+end
+
+-- Schedules the next full collection for when a third of the free memory is used up. Lua's own collector falls behind long strings,
+-- and does not run when an allocation fails.
+local function schedule_collection()
+  collect_at_kib = gcinfo() + (memory_bytes / 1024 - gcinfo()) / 3
+end
+
+-- Adds to the script's CPU time for data that it exchanges with the node, and makes room for that data.
+local function earn(us)
+  earned_us = earned_us + us
+  if earned_us - granted_us < GRANT_US then return end
+  if granted_us < EARNED_US_MAX then or_exit(pcall(extend_cpu_limit, (math.min(earned_us, EARNED_US_MAX) - granted_us) / 1e6)) end
+  granted_us, peak_kib = earned_us, math.max(peak_kib, gcinfo())
+  if gcinfo() > collect_at_kib then
+    collectgarbage()
+    schedule_collection()
+  end
+end
 
 -- Messages -----------------------------------------------------------------------------------------------------------
 
@@ -48,6 +80,7 @@ local function word(n)
 end
 
 local function read(size)
+  if size > 4 then earn(size * BYTE_US) end
   local data = size == 0 and "" or read_input(size)
   return data and #data == size and data or os.exit(0)
 end
@@ -60,7 +93,7 @@ end
 local function receive()
   flush()
   local parts, count = {}, word_at(read(4), 1)
-  local sizes = read(4 * count)
+  local sizes = read(4 * count) -- This earns `PART_US` for each part.
   for i = 1, count do parts[i] = read(word_at(sizes, 4 * i - 3)) end
   return parts
 end
@@ -85,6 +118,7 @@ end
 -- Writes a message into the output buffer, which is flushed before the next read.
 local function send(parts)
   local head, size = head_of(parts)
+  earn(CALL_US + size * BYTE_US)
   if size <= 4096 then return write(word(size) .. head .. concat(parts)) end
   write(word(size), head)
   for i = 1, #parts do write(parts[i]) end
@@ -97,11 +131,6 @@ local function exchange(parts)
   if read(4) == SMALL_WORDS[0] then return nil end
   local size = read(4)
   return read(SMALL_NUMBERS[size] or word_at(size, 1))
-end
-
-local function or_exit(ok, result)
-  if not ok then os.exit(result == NO_MEMORY and EXIT_NO_MEMORY or 1) end
-  return result
 end
 
 -- Appends a part to the transcript of a speculative run, or gives the run up if the part is missing or does not fit.
@@ -124,7 +153,10 @@ local function ask(parts)
     return transcript and reply or error("this run is void")
   end
   posted = posted and 0
-  return or_exit(pcall(exchange, parts)) or error("this run is void")
+  local response = or_exit(pcall(exchange, parts))
+  if response then return response end
+  earned_us = -math.huge -- A script that catches this error earns no more time.
+  error("this run is void")
 end
 
 -- Reports that the script has used a feature that Redis has and this sandbox lacks. The node then refuses the script, even if
@@ -398,6 +430,7 @@ local function evaluate(request, first, last, compiled)
     for i = 1, last - last_key do arguments[i] = request[last_key + i] end
     result = run(script, keys, arguments)
   end
+  if type(result) == "table" then earn(#result * PART_US) end
   local reply = resp.encode(result, client_protocol == "3", protocol == 3)
   if not reply then pcall(missing, "a reply that is nested more than 100 deep") end
   return reply or ""
@@ -449,7 +482,13 @@ local function serve_one()
 end
 
 return function()
+  earned_us, granted_us = 0, 0
+  schedule_collection()
   local reply = or_exit(pcall(serve_one))
+  if math.max(peak_kib, gcinfo()) > RETAINED_KIB_MAX then
+    or_exit(pcall(send, { "reply", reply, "last" }))
+    os.exit(0)
+  end
   -- Collect before the reply, so that the time counts against the script that made the garbage.
   if gcinfo() > KEPT_KIB_MAX then
     collectgarbage()
