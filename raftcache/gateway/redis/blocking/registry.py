@@ -11,7 +11,7 @@ Rules of this file:
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -249,13 +249,12 @@ class WaiterRegistry:
             node.answer(now_ns)
         shard.send_wake_ups(now_ns)
 
-    def on_written(self, shard_id: ShardId, namespace: int, keys: set[bytes]) -> None:
+    def on_written(self, shard_id: ShardId, namespace: int, keys: Iterable[bytes]) -> None:
         """Wakes the waiters of `keys`, which this node has just written as the shard's leader."""
         shard = self._shards.get(shard_id)
         if shard is None:
             return
         try:
-            # Sorted, because the order of a set differs between processes, and a simulation must not.
             for key in sorted([key for key in keys if (namespace, key) in shard.queues]):
                 shard.wake(shard.queues[namespace, key])
         except Unavailable:
@@ -269,7 +268,7 @@ class WaiterRegistry:
 
     def _on_pages_loaded(self, shard_id: ShardId, queue: _KeyQueue) -> None:
         queue.awaits_pages = False
-        self.on_written(shard_id, queue.namespace, {queue.key})
+        self.on_written(shard_id, queue.namespace, [queue.key])
 
     def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
         """Returns the waiters of a shard that this node leads. Each term starts with none.

@@ -25,7 +25,7 @@ Rules of this file:
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -102,7 +102,7 @@ class CallExecutor:
         self._table = table
         self._schedule = schedule
         self._on_bug = on_bug
-        self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
+        self.on_written: Callable[[ShardId, int, Iterable[bytes]], None] | None = None
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""

@@ -115,8 +115,8 @@ class BatchView:
         """The total size of the values that were read from the shard, whether they were kept or not."""
         self.changed: dict[bytes, ViewEntry | None] = {}
         """The new state of each key that a call has changed; None stands for a deleted key."""
-        self.written: set[bytes] = set()
-        """The changed keys that got a new value, and not just a new TTL."""
+        self.written: dict[bytes, int] = {}
+        """The changed keys that got a new value, and not just a new TTL, with their sizes."""
         self.key_set = b""
         """Makes the commit fail if the keys that a call has listed or counted have changed; b"" if there was no such
         call.
@@ -340,7 +340,7 @@ class SlotView:
     def created_keys(self, start: int) -> list[bytes]:
         """Returns the keys that the batch may have created so far, except the first `start`, which it returned before."""
         earlier = self._batch.written
-        return self._created[start - len(earlier) :] if start else sorted(earlier) + self._created
+        return self._created[start - len(earlier) :] if start else [*earlier, *self._created]
 
     def key_count(self) -> int:
         """Returns the number of keys in a pinned namespace, including the effect of the commands so far. As in DBSIZE,
@@ -505,7 +505,10 @@ class SlotView:
     def merge(self) -> None:
         """Adds the call's reads and writes to its batch, for the later calls and the commit."""
         batch = self._batch
-        batch.stored.update(self._stored)
-        batch.changed.update(self._changed)
         batch.grows = batch.grows or self._has_added
-        batch.written.update(self._written)
+        if batch.stored or batch.changed:
+            batch.stored.update(self._stored)
+            batch.changed.update(self._changed)
+            batch.written.update(self._written)
+        else:  # Copying 200,000 keys would take 100 ms.
+            batch.stored, batch.changed, batch.written = self._stored, self._changed, self._written
