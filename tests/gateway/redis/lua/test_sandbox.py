@@ -48,7 +48,7 @@ def wire() -> Wire:
         ("xpcall(function() return ('x'):rep(2^25) end, type)", "bytes of memory"),
         ("coroutine.resume(coroutine.create(function() return ('x'):rep(2^25) end))", "bytes of memory"),
         ("coroutine.wrap(function() return ('x'):rep(2^25) end)()", "bytes of memory"),
-        ("for i = 1, 99 do redis.call('setrange', '{k}' .. i, 1e6, 'x') end", "transaction_bytes_max"),
+        ("for i = 1, 199 do redis.call('setrange', '{k}' .. i, 1e6, 'x') end", "redis_call_bytes_max"),
         pytest.param(f"xpcall(error, {LOOP})", "script_cpu_ms", marks=LONG),
         pytest.param("table.insert({}, -2^31 + 1, 1)", "stopped", marks=LONG),
         pytest.param("local t = {} for i = 1, 90 do t = {t, t} end return t", "stopped", marks=LONG),
