@@ -22,6 +22,7 @@ from itertools import islice
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.raft.core import Raft
+from raftcache.raft.log import APPLY_ENTRIES_MAX
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.ready import RaftRole, Ready, data_bytes_of
 from raftcache.shard.env import Env
@@ -44,7 +45,8 @@ from raftcache.time_budget import WorkBudget
 
 UNAPPLIED_ENTRIES_MAX = 1024
 """A replica with more committed entries than this left to apply counts as replaying, and is given no leadership. It is
-four times what a leader has in flight to a follower, and about 0.1 s of work.
+four times what a leader has in flight to a follower, and about 0.1 s of work. Until it has first caught up, a replica
+may have only one batch left, because a node that has just started replays all its logs at once.
 """
 STEPS_PER_TURN = 8
 """The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
@@ -153,7 +155,8 @@ class Replica:
         """Whether the state machine is far behind the commit index, as after a crash or a move. As leader, such a
         replica would keep clients waiting.
         """
-        return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
+        entries_max = APPLY_ENTRIES_MAX if self.staleness.caught_up_ns is None else UNAPPLIED_ENTRIES_MAX
+        return self.raft.commit - self.raft.applied > entries_max
 
     @property
     def is_verifying(self) -> bool:

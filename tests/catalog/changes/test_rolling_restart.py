@@ -93,7 +93,6 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
     """A restarted replica applies a long log in pages and declines to lead meanwhile, and `status` delays the next
     restart.
     """
-    monkeypatch.setattr("raftcache.shard.replica.replica.UNAPPLIED_ENTRIES_MAX", APPLY_ENTRIES_MAX)
     nodes = InProcessCluster(3)
     leader, late = nodes.make_leader(nodes[1]), nodes[3]
     for _ in range(3 * APPLY_ENTRIES_MAX):
