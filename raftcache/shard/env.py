@@ -81,6 +81,10 @@ class Network(Protocol):
         """
         ...
 
+    def is_stopped(self, node: NodeId) -> bool:
+        """Returns whether the host of `node` refuses connections, so that the node is down and not merely silent."""
+        ...
+
     def is_address_taken(self, node: NodeId) -> bool:
         """Returns whether the last dial of `node`'s address reached a different node, or one without a cluster."""
         ...

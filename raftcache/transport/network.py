@@ -187,6 +187,11 @@ class PeerNetwork:
         link = self._links.get(node)
         return link is not None and link.state is LinkState.BACKOFF
 
+    def is_stopped(self, node: NodeId) -> bool:
+        """Returns whether the host of `node` refused the last dial, which shows that its process does not run."""
+        link = self._links.get(node)
+        return link is not None and link.refused
+
     def is_address_taken(self, node: NodeId) -> bool:
         """Returns whether the last dial of `node` reached a different node, or a node without a cluster."""
         link = self._links.get(node)

@@ -101,6 +101,8 @@ class OutboundLink:
         """Whether the handshake showed that the two nodes share no cluster, so that only bootstrap RPCs may be sent."""
         self.address_taken = False
         """Whether the last dial reached a different node at the peer's address."""
+        self.refused = False
+        """Whether the last dial reached the peer's host, and no process listened there."""
         self.round_trip_ns = 0
         """The round-trip time to the peer, smoothed over about eight pings; 0 until it is measured."""
         self.error = ""
@@ -341,6 +343,7 @@ class OutboundLink:
         self._connection = None
         self.traffic.dial_failures += 1
         self.address_taken = isinstance(error, WrongNode)
+        self.refused = isinstance(error, ConnectionRefusedError)
         self.error = describe_peer_error(error)
         # Report each new reason: after a lost connection the dial is refused first, and later another node may answer.
         # A one-shot link only tells its caller: each retry has a new link, so a mistyped address would flood the
@@ -457,7 +460,7 @@ class OutboundLink:
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         self.state = LinkState.UP
-        self.address_taken = False
+        self.address_taken = self.refused = False
         self.error = ""
         self._reported_error = ""
         self._failures = 0

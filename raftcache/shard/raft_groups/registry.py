@@ -284,6 +284,15 @@ class ReplicaRegistry:
         reached = len([node for node in nodes if node == self.node or self._network.connected(node)])
         return 2 * reached < len(nodes) or lost == len(self.metadata.owners())
 
+    def may_others_have_quorum(self) -> bool:
+        """Returns whether the other nodes that may be running are a majority of a shard that this node cannot use."""
+        for shard in self.shards_without_quorum():
+            voters = self.metadata.shards[shard].voters()
+            running = [each for each in voters if each.node != self.node and not self._network.is_stopped(each.node)]
+            if 2 * len(running) > len(voters):
+                return True
+        return False
+
     def under_replicated_shards(self) -> list[ShardId]:
         """Returns all shards of the cluster that have fewer reachable voters than the replica count, as seen from this
         node.

@@ -251,6 +251,9 @@ class Network:
         peer = self._nodes.nodes.get(node)
         return peer is not None and peer.server is not None and not self._nodes.is_cut(self._owner.node, node)
 
+    def is_stopped(self, node: NodeId) -> bool:
+        return not (self.connected(node) or self._nodes.is_cut(self._owner.node, node))
+
     def is_address_taken(self, node: NodeId) -> bool:
         port = int(self._owner.engine.metadata.nodes[node].peer_address.rpartition(":")[2])
         there = self._nodes.nodes.get(self._nodes.at_port(port))

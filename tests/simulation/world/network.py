@@ -146,6 +146,9 @@ class SimulatedNetwork:
     def connected(self, node: NodeId) -> bool:
         return self._world.connected(self._owner.node, node)
 
+    def is_stopped(self, node: NodeId) -> bool:
+        return not self.connected(node) and (self._owner.node, node) not in self._world.cuts
+
     def is_address_taken(self, node: NodeId) -> bool:
         del node
         return False
