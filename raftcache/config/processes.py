@@ -11,7 +11,7 @@ Node 1 keeps the host's data directory and peer address, so a restart turns a si
 from dataclasses import dataclass, replace
 
 from raftcache.config.ports import advertise_override, advertised
-from raftcache.config.settings import ADVERTISED_PORTS, PORTS, Config, ListenSection, StorageSection
+from raftcache.config.settings import PORTS, Config, ListenSection, StorageSection
 from raftcache.net.addresses import format_address, parse_address
 
 NODES_DIRECTORY = "nodes"
@@ -63,7 +63,7 @@ def hosted_nodes(host: Config) -> list[HostedNode]:
 def node_addresses(listen: ListenSection, number: int) -> ListenSection:
     """Returns the listen addresses of node `number`: the host's ports plus `number` times `listen.port_step`.
 
-    Node 1 keeps the host's peer port. No node has a `listen.redis` port of its own.
+    Node 1 keeps the host's peer port. No node has a Redis port or a Sentinel port of its own.
     """
 
     def shifted(name: str, address: str) -> str:
@@ -72,13 +72,13 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
         host, port = parse_address(address)
         return format_address((host, port + number * listen.port_step))
 
-    advertised_addresses = {name: shifted(name, advertise_override(listen, name)) for name in ADVERTISED_PORTS}
+    listen = replace(listen, redis="", redis_sentinel="")
+    advertised_addresses = {name: shifted(name, advertise_override(listen, name)) for name in PORTS}
     return replace(
         listen,
         client=shifted("client", listen.client),
         peer=shifted("peer", listen.peer),
         admin=shifted("admin", listen.admin),
-        redis="",
         redis_cluster=shifted("redis_cluster", listen.redis_cluster),
         advertise=", ".join(f"{name}={address}" for name, address in advertised_addresses.items() if address),
     )

@@ -3,7 +3,7 @@
 Rules of this file:
 - each section of the configuration file is a frozen dataclass. A field's metadata has its range and its description.
   The loader, the sample file and the documentation read them there, so none of the three can differ from this file;
-- a setting with a description is *public*. Together with the cluster's there are at most 60. One with a docstring
+- a setting with a description is *public*. Together with the cluster's there are at most 62. One with a docstring
   instead is *internal*: tests and benchmarks may set it, but it is named only to somebody who has set one. A value that
   nothing varies is a constant of the module that uses it;
 - components take whole sections, and declare no default again. This module is compiled, because every request reads it;
@@ -56,10 +56,10 @@ FRAME_OVERHEAD_BYTES = 64 * KIB
 OPERATION_OVERHEAD_BYTES = 1 * KIB
 """The bytes that one operation may need in a request beyond its key and value."""
 
-PORTS = ("client", "peer", "admin", "redis", "redis_cluster")
+REDIS_PORTS = ("redis", "redis_cluster", "redis_sentinel")
+PORTS = ("client", "peer", "admin", *REDIS_PORTS)
 """The ports of a node, by the names of their addresses in `[listen]`."""
-CLIENT_PORTS = ("client", "admin", "redis", "redis_cluster")
-ADVERTISED_PORTS = ("client", "peer", "admin", "redis_cluster")
+CLIENT_PORTS = ("client", "admin", *REDIS_PORTS)
 
 # --- How a setting is declared ------------------------------------------------------------------------------------
 
@@ -249,10 +249,17 @@ class ListenSection:
             "Empty turns it off."
         ),
     )
+    redis_sentinel: str = field(
+        default="",
+        metadata=_address(
+            description="The address for Redis Sentinel clients, who are sent to listen.redis of a node that works. "
+            "Empty turns it off."
+        ),
+    )
     advertise: str = field(
         default="",
         metadata=_per_port(
-            ADVERTISED_PORTS,
+            PORTS,
             description="The host that clients, other nodes and tools are told to dial for the ports beyond "
             "loopback. It is required if one listens on a wildcard (0.0.0.0). A single port may also "
             "get another number, as in `n1.example.com, client=localhost:17400`. If empty, the "
@@ -720,7 +727,7 @@ class GrpcSection:
 
 @dataclass(frozen=True, slots=True)
 class RedisSection:
-    """The settings of the Redis protocol, on the ports `listen.redis` and `listen.redis_cluster`."""
+    """The settings of the Redis protocol, on all its ports."""
 
     deadline_ms: int = field(
         default=4_000,
@@ -763,6 +770,13 @@ class RedisSection:
             description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes "
             "about 25 us of it. The other scripts of the same user, and the transactions of the same "
             "slot, wait while one runs.",
+        ),
+    )
+    sentinel_masters: str = field(
+        default="mymaster",
+        metadata=_text(
+            description="The master names that listen.redis_sentinel knows, separated by commas. All lead to the "
+            "same node and the same keys."
         ),
     )
 

@@ -12,12 +12,12 @@ from raftcache.config.ports import ALL_PORTS, OFF, advertised, has_port_number, 
 from raftcache.config.processes import find_port_conflict
 from raftcache.config.quantities import format_size
 from raftcache.config.settings import (
-    ADVERTISED_PORTS,
     AUTO,
     FRAME_OVERHEAD_BYTES,
     MEMORY_BYTES_MIN,
     OPERATION_OVERHEAD_BYTES,
     PORTS,
+    REDIS_PORTS,
     Config,
 )
 from raftcache.errors import ConfigError
@@ -219,6 +219,8 @@ def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
             taken[host, number] = port
         elif port in ("client", "peer", "admin"):
             yield ConfigViolation(f"listen.{port}", "is empty; write host:port")
+        elif port == "redis" and config.listen.redis_sentinel:
+            yield ConfigViolation("listen.redis", "is empty, but listen.redis_sentinel sends its clients there")
 
 
 def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
@@ -229,8 +231,9 @@ def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
             path, f"{general} is no host; write a host (IPv6 in brackets), or name one port, as in client=HOST:PORT"
         )
         return
-    for port in ADVERTISED_PORTS:
-        if not (address := advertised(listen, port)):
+    for port in PORTS:
+        # Only Sentinel tells anybody the address of the Redis port.
+        if not (address := advertised(listen, port)) or (port == "redis" and not listen.redis_sentinel):
             continue
         is_given = address != getattr(listen, port)
         try:
@@ -289,7 +292,7 @@ def _check_redis_tls(config: Config) -> Iterator[ConfigViolation]:
     """If `tls.cert` has a certificate for the gRPC port, yields a violation for each Redis port that it omits."""
     named = parse_per_port(config.tls.cert)
     if named.get("client") and ALL_PORTS not in named:
-        for port in ("redis", "redis_cluster"):
+        for port in REDIS_PORTS:
             if getattr(config.listen, port) and port not in named:
                 yield ConfigViolation(
                     "tls.cert", f"client= does not cover listen.{port}; add {port}=FILE, or {port}=off"

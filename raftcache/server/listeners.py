@@ -175,20 +175,33 @@ def build_listeners(
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
-    if config.listen.redis_cluster:
-        redis.services.topology.advertise(advertised(config.listen, "redis_cluster"))
+    _start_redis_polls(redis, own=config.listen, of_host=shared or config.listen)
 
     def listeners(listen: ListenSection) -> list[ConfiguredListener]:
         possible = (
             ConfiguredListener("client", listen.client, grpc()),
             ConfiguredListener("redis", listen.redis, ClientListener(clients, redis.connect)),
             ConfiguredListener("redis_cluster", listen.redis_cluster, ClientListener(clients, redis.connect_cluster)),
+            ConfiguredListener(
+                "redis_sentinel", listen.redis_sentinel, ClientListener(clients, redis.connect_sentinel)
+            ),
         )
         return [listener for listener in possible if listener.address]
 
     return ListenerGroup(listeners(config.listen)), ListenerGroup(
         [] if shared is None else listeners(shared), shared=True
     )
+
+
+def _start_redis_polls(redis: RedisServer, *, own: ListenSection, of_host: ListenSection) -> None:
+    """Starts the periodic work that the open Redis ports need."""
+    if of_host.redis or of_host.redis_cluster:
+        redis.cut_off.check_periodically()
+    if own.redis_cluster:
+        redis.services.topology.advertise(advertised(own, "redis_cluster"))
+    if of_host.redis_sentinel:
+        address = partial(advertised, of_host)
+        redis.sentinel.chooser.advertise(redis=address("redis"), sentinel=address("redis_sentinel"))
 
 
 def build_routes(node: Node, realm: str) -> MetadataRoutes:

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.load import load
 from raftcache.config.ports import advertised, tls_of
-from raftcache.config.settings import ADVERTISED_PORTS, TlsSection
+from raftcache.config.settings import PORTS, TlsSection
 from raftcache.errors import ConfigError
 
 
@@ -51,4 +51,17 @@ def test_one_host_is_advertised_for_the_ports_beyond_loopback(host: str) -> None
     """Each port keeps its number, unless its exception has another."""
     flags = {"listen.client": "0.0.0.0:7400", "listen.peer": "[::]:7401", "tls.insecure": True}
     listen = load(flags=flags | {"listen.advertise": f"{host}, client=proxy:1"}).listen
-    assert ["proxy:1", f"{host}:7401", "127.0.0.1:7402", ""] == [advertised(listen, port) for port in ADVERTISED_PORTS]
+    assert ["proxy:1", f"{host}:7401", "127.0.0.1:7402", "", "", ""] == [advertised(listen, port) for port in PORTS]
+
+
+def test_a_sentinel_port_needs_a_redis_port_that_clients_can_dial() -> None:
+    """Without a Sentinel port nobody is told that address, so it may be a wildcard."""
+    sentinel, wildcard = (
+        {"listen.redis_sentinel": "127.0.0.1:26379"},
+        {"listen.redis": "0.0.0.0:6379", "tls.insecure": True},
+    )
+    load(flags=wildcard)
+    with pytest.raises(ConfigError, match="sends its clients there"):
+        load(flags=sentinel)
+    with pytest.raises(ConfigError, match=r"must name a host for listen\.redis,"):
+        load(flags=sentinel | wildcard)

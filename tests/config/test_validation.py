@@ -79,11 +79,16 @@ def test_settings_that_contradict_each_other_are_refused(flags: dict[str, object
     assert caught.value.message.startswith(f"{path}: ")
 
 
+def listening(port: str, address: str) -> dict[str, object]:
+    """Returns the flags that open `port` at `address`. A Sentinel port needs a Redis port."""
+    return {"listen.redis": "127.0.0.1:6379"} | {f"listen.{port}": address}
+
+
 @pytest.mark.parametrize("port", PORTS)
 def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str) -> None:
     """The default must not put anybody's data on a network, and neither must access control without TLS."""
     for address in LOOPBACK:
-        load(flags={f"listen.{port}": address})
+        load(flags=listening(port, address))
     for address in ELSEWHERE:
         for more in (
             {},
@@ -91,15 +96,15 @@ def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str) -> Non
             TLS | {"tls.cert": f"a.pem, {port}=off", "tls.client_auth": "required"},
         ):
             with pytest.raises(ConfigError, match=r"is not a loopback address.*tls\.cert"):
-                load(flags={f"listen.{port}": address, **more})
-        load(flags={f"listen.{port}": address, "tls.insecure": True})
-        load(flags={f"listen.{port}": address, "tls.client_auth": "required", **TLS})
+                load(flags=listening(port, address) | more)
+        load(flags=listening(port, address) | {"tls.insecure": True})
+        load(flags=listening(port, address) | {"tls.client_auth": "required", **TLS})
 
 
 @pytest.mark.parametrize("port", CLIENT_PORTS)
 def test_a_port_beyond_loopback_is_not_open_to_strangers(port: str) -> None:
     """TLS is not enough: a port that requires no client certificate needs `auth.required`, or `tls.insecure`."""
-    listen, mode = {f"listen.{port}": "192.0.2.1:7000", **TLS}, "tls.client_auth"
+    listen, mode = listening(port, "192.0.2.1:7000") | TLS, "tls.client_auth"
     for opened in ({}, {mode: "optional"}, {mode: f"required, {port}=off"}):
         with pytest.raises(ConfigError, match=rf"listen\.{port}: .*auth\.required = true.*{mode} = required"):
             load(flags=listen | opened)

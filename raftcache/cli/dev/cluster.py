@@ -31,6 +31,7 @@ from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, is_alive, s
 from raftcache.client.model.credentials import Credentials
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import ENVIRONMENT_PREFIX
+from raftcache.config.settings import REDIS_PORTS
 from raftcache.errors import Unavailable
 from raftcache.storage.data_directory import ADMIN_TOKEN
 
@@ -94,15 +95,13 @@ def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
 
 
 def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
-    """Assigns a Redis port and a Redis Cluster port to each node that has none. They follow the node's admin port,
-    unless `random` is set.
-    """
+    """Assigns the Redis ports to each node that has none. They follow the node's admin port, unless `random` is set."""
     if random:
         ports = random_ports(len(nodes), [port for node in nodes for port in _ports_of(node).values()])
     else:
         ports = ports_from(_ports_of(nodes[0])["metrics"] + 1, len(nodes))
-    for node, (standalone, cluster, _) in zip(nodes, ports, strict=True):
-        node.redis = node.redis or {"redis": f"{HOST}:{standalone}", "redis_cluster": f"{HOST}:{cluster}"}
+    for node, own in zip(nodes, ports, strict=True):
+        node.redis = node.redis or {name: f"{HOST}:{port}" for name, port in zip(REDIS_PORTS, own, strict=True)}
 
 
 def _ports_of(node: DevNode) -> dict[str, int]:

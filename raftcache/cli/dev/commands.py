@@ -63,7 +63,7 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--base-port", type=click.IntRange(1024, 65_000), help="Client port of the first node.  [default: 7400]")
 @click.option("--random-ports", is_flag=True, help="Use random free ports.")
-@click.option("--redis", is_flag=True, help="Also open ports for Redis clients and Redis Cluster clients.")
+@click.option("--redis", is_flag=True, help="Also open ports for Redis, Redis Cluster and Sentinel clients.")
 @click.option("--auth", is_flag=True, help="Switch access control on, with a user `admin` and a random password.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, deleted at the end (default).")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` ends it.")

@@ -26,7 +26,7 @@ from raftcache.cli.toolkit.output import plural
 from raftcache.clock import SystemClock
 from raftcache.config.load import load, parse_assignment
 from raftcache.config.processes import hosted_nodes
-from raftcache.config.settings import ListenSection
+from raftcache.config.settings import PORTS, ListenSection
 from raftcache.errors import ConfigError, RaftCacheError
 from raftcache.net.addresses import parse_address
 from raftcache.telemetry.facts import NodeFacts
@@ -177,7 +177,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
 
 def _check_ports_free(listen: ListenSection) -> Iterator[CheckResult]:
     """Yields a failure for each address in `listen` that cannot be bound."""
-    for port in ("client", "peer", "admin", "redis", "redis_cluster"):
+    for port in PORTS:
         if address := getattr(listen, port):
             try:
                 family, *_ = socket.getaddrinfo(*parse_address(address), type=socket.SOCK_STREAM)[0]

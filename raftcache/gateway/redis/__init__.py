@@ -1,4 +1,4 @@
-"""The server for the Redis protocol (RESP2 and RESP3), on the standalone port and the cluster port.
+"""The server for the Redis protocol (RESP2 and RESP3), on the standalone port, the cluster port and the Sentinel port.
 
     connection ─► client ─► slot queues ─► dispatcher ─┬─ a fast path ─► node
     socket,       checks,   order in       sessions,   └─ a leader call ─► executor at the slot's leader:
@@ -10,6 +10,7 @@ command, a transaction and a script through this package.
 Imports point down this list:
 - `server`: builds the parts below, and drives them from the event loop.
 - `connection`: reads the commands of one connection, and writes its replies.
+- `sentinel`: leads clients away from a node that fails.
 - `backpressure`: lets connections with much input take turns while memory is short.
 - `commands`: the Redis commands, one module per group.
 - `blocking`: makes commands such as BLPOP wait for their keys.

@@ -9,7 +9,7 @@ Rules of this file:
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
 - A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
-  client from reconnecting to a member.
+  client from reconnecting to a member. The Sentinel port does the same while the node cannot check logins.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 - While access control is on, a connection that has not signed in gets little time and memory. It is among
   `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, SMALL_CALL_BYTES, ClientListener
@@ -322,6 +323,8 @@ class RedisConnection(ClientSocket):
         if self._scheduler.is_node_removed:
             self._quitting = True
         parser, client = self._parser, self.client
+        if client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT:
+            self._quitting = True
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):

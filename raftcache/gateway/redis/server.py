@@ -42,6 +42,8 @@ from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.sentinel.commands import SentinelPort
+from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
@@ -52,9 +54,7 @@ from raftcache.shard.rpc.endpoint import OnResponse
 
 
 class RedisServer:
-    """Serves the standalone port and the cluster port of one node. A node without a Redis port has a server too,
-    because it runs the leader calls of other nodes.
-    """
+    """Serves the Redis ports of one node. A node without any has a server too, which runs the others' leader calls."""
 
     def __init__(
         self,
@@ -116,6 +116,8 @@ class RedisServer:
         self.table.add(self.commands)
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
+        self.cut_off: CutOffMonitor = CutOffMonitor(self.services)
+        self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)
         env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
         self._waiters = WaiterRegistry(env)
         self._executor.on_written = self._waiters.on_written
@@ -131,6 +133,12 @@ class RedisServer:
         client = connection.client
         client.mode, client.table, client.strict = "cluster", self._cluster_table, True
         client.filters.append(cluster.redirect)
+        return connection
+
+    def connect_sentinel(self, listener: ClientListener) -> RedisConnection:
+        """Creates a connection of the Sentinel port. `MasterChooser.advertise` must have been called."""
+        connection = self.connect(listener)
+        connection.client.mode, connection.client.table = "sentinel", self.sentinel.table
         return connection
 
     async def run_commands(self, login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:

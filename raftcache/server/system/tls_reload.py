@@ -17,7 +17,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from raftcache.clock import Clock
-from raftcache.config.settings import TlsSection
+from raftcache.config.settings import REDIS_PORTS, TlsSection
 from raftcache.errors import ConfigError
 from raftcache.net.tls import CertificateExpiry, ClientPortTls, PeerTls, first_to_expire
 from raftcache.server.system.tls_files import load_node_tls, tls_files
@@ -157,7 +157,7 @@ class CertificateReloader:
         expiries = {
             port: first_to_expire(files)
             for port, files in self._files.items()
-            if port not in ("redis", "redis_cluster") or files != self._files.get("client")
+            if port not in REDIS_PORTS or files != self._files.get("client")
         }
         if self.admin_context is not None:
             self.admin_context.current = loaded.ports["admin"].context()

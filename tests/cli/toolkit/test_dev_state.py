@@ -150,4 +150,6 @@ def test_redis_ports_follow_the_others_and_are_kept() -> None:
     nodes = [new_node(number, ports) for number, ports in enumerate(ports_from(7400, 2), 1)]
     add_redis_ports(nodes, random=False)
     add_redis_ports(nodes, random=True)
-    assert {"redis": "127.0.0.1:7413", "redis_cluster": "127.0.0.1:7414"} == nodes[1].redis
+    assert {"redis": "127.0.0.1:7413", "redis_cluster": "127.0.0.1:7414", "redis_sentinel": "127.0.0.1:7415"} == nodes[
+        1
+    ].redis

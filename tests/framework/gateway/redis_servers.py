@@ -159,6 +159,10 @@ class RedisServers:
             server.env.rpc._handlers.pop(rpc.number, None)
         self.by_node[node] = RedisServer(gateway, server, clients, self.settings, loop)
 
+    def drop_timers(self, node: InProcessNode) -> None:
+        """Cancels the timers of a node's Redis server, whose process has ended."""
+        self._timers = [timer for timer in self._timers if timer[0] is not node]
+
     def connect(self, node: InProcessNode | None = None) -> Wire:
         """Returns a client of `node`, by default of a node that does not lead the first shard."""
         server = self.by_node[node or next(each for each in self.nodes if not each.leads())]

@@ -51,6 +51,7 @@ def test_each_port_has_its_own_setting(tmp_path: Path) -> None:
         "client": ssl.CERT_REQUIRED,
         "redis": ssl.CERT_NONE,
         "redis_cluster": ssl.CERT_REQUIRED,
+        "redis_sentinel": ssl.CERT_REQUIRED,
         "admin": ssl.CERT_OPTIONAL,
     } == {name: port.context().verify_mode for name, port in load_node_tls(tls).ports.items()}
 
@@ -99,7 +100,12 @@ def test_ports_may_have_their_own_certificates_or_none(tmp_path: Path) -> None:
     )
     assert loaded.peer is not None
     chains = {name: port.certificate_chain for name, port in loaded.ports.items()}
-    assert {"client": NODE.chain, "redis": OTHER_NODE.chain, "redis_cluster": NODE.chain} == chains
+    assert {
+        "client": NODE.chain,
+        "redis": OTHER_NODE.chain,
+        "redis_cluster": NODE.chain,
+        "redis_sentinel": NODE.chain,
+    } == chains
 
 
 def test_the_authority_of_raftcache_certs_needs_no_node_names(tmp_path: Path) -> None:

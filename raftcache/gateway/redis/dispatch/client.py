@@ -112,8 +112,6 @@ class RedisClient(ClientState):
         """The keys of the running XREAD BLOCK if CLIENT TRACKING is on, and otherwise None."""
 
         # These depend on the port to which the client is connected.
-        self.mode = "standalone"
-        """The kind of port to which the client is connected: `standalone` or `cluster`."""
         self.table = table
         self.strict: bool = settings.strict_multi
         """Whether EXEC refuses a transaction that cannot be atomic as a whole, such as one over several slots."""

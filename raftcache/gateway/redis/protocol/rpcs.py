@@ -59,6 +59,21 @@ class TopologyReport(Struct, array_like=True):
 POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
 """Asks a node for its `TopologyReport`. The timeout is half as long as the client ioredis waits for CLUSTER SLOTS."""
 
+
+class SentinelReport(Struct, array_like=True):
+    """What one node contributes to the choice of Sentinel's master."""
+
+    sentinel_address: str
+    redis_address: str
+    """The address of the node's Redis port, or "" if it must not be the master."""
+    is_drained: bool
+    master: str
+    """The address that the node names as the master, or ""."""
+
+
+POLL_SENTINEL: Final = Rpc(128, str, SentinelReport, timeout_ms=500)
+"""Asks a node for its `SentinelReport`. The request is the host of a client that is being sent to that node, or ""."""
+
 # --- Pub/sub ----------------------------------------------------------------------------------------------------------
 
 

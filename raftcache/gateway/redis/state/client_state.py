@@ -85,6 +85,8 @@ class ClientState:
         self.connection = connection
         self.access: ClientAccess = ClientAccess(env, connection)
         self.id = number
+        self.mode = "standalone"
+        """The kind of port to which the client is connected: `standalone`, `cluster` or `sentinel`."""
         self.protocol: int = 2
         self.name: bytes = b""
         self.last_command = "NULL"

@@ -1,0 +1,107 @@
+"""Chooses the *master*: the Redis address to which the Sentinel ports of all nodes send their clients.
+
+The nodes poll each other, and each names the address that most of them name, among those that serve clients. A tie goes
+to the lowest address. So they agree, and the master stays until it fails or drains: a node that returns adopts the
+others' choice. Nothing is stored or logged, because disagreement is harmless.
+
+The master is an address and not a node, because the nodes of one host share their Redis port.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.auth.authorizer import TableState
+from raftcache.catalog.metadata import NodeState
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.protocol.rpcs import POLL_SENTINEL, SentinelReport
+from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import NodeId
+
+POLL_SECONDS: Final = POLL_SENTINEL.timeout_ms / 1000
+
+
+class MasterChooser:
+    """This node's part in choosing the master. Only nodes with a Sentinel port take part."""
+
+    def __init__(self, env: RedisEnv, cut_off: CutOffMonitor, on_switch: Callable[[str, str], None]) -> None:
+        """`on_switch(old, new)` is called when this node names another master than it last did."""
+        self.master = ""
+        """The master's address, or "" if this node names none."""
+        self._env = env
+        self._cut_off = cut_off
+        self._on_switch = on_switch
+        self._last_master = ""
+        self._redis_address = self._sentinel_address = ""
+        self._reports: dict[NodeId, SentinelReport] = {}
+        """The latest report of each connected node. A busy node that misses a poll keeps its report."""
+        env.rpc.serve(POLL_SENTINEL, self._on_poll)
+
+    def advertise(self, *, redis: str, sentinel: str) -> None:
+        """Announces the addresses of this node's Redis port and Sentinel port, and starts polling."""
+        self._redis_address, self._sentinel_address = redis, sentinel
+        self._poll_periodically()
+
+    def other_sentinels(self) -> list[str]:
+        """Returns the addresses of the other Sentinel ports whose nodes are connected."""
+        return sorted({each.sentinel_address for each in self._reports.values()} - {"", self._sentinel_address})
+
+    def confirm(self, client_host: str, done: Callable[[], None]) -> None:
+        """Polls the master for a client that asks for it, and calls `done` when `master` is current. So no client is
+        sent to a node that has just died or begun to stop.
+        """
+        asked = self.master
+
+        def on_reports(reports: dict[NodeId, SentinelReport | RaftCacheError]) -> None:
+            self._on_reports(reports)
+            if self.master == asked:
+                done()
+            else:
+                self.confirm(client_host, done)
+
+        if nodes := [node for node, report in self._reports.items() if asked and report.redis_address == asked]:
+            self._env.rpc.call_all(nodes, POLL_SENTINEL, client_host, on_reports)
+        else:
+            done()
+
+    def _poll_periodically(self) -> None:
+        env = self._env
+        env.loop.call_later(POLL_SECONDS, self._poll_periodically)
+        if env.node.engine is not None:
+            env.rpc.call_all([*env.node.engine.metadata.nodes, env.node_id], POLL_SENTINEL, "", self._on_reports)
+
+    def _on_poll(self, client_host: str) -> SentinelReport:
+        if client_host:
+            self._cut_off.add_sentinel_host(client_host)
+        engine = self._env.node.require_engine()
+        listed = engine.metadata.nodes.get(self._env.node_id)
+        serves = self._is_usable() and not engine.leader_transfers.draining
+        is_drained = listed is None or listed.state is not NodeState.ACTIVE
+        return SentinelReport(self._sentinel_address, self._redis_address if serves else "", is_drained, self.master)
+
+    def _is_usable(self) -> bool:
+        """Returns whether this node knows enough of the cluster to serve clients, or to name a node that does."""
+        knows_users = self._env.gateway.authorizer.state is TableState.CURRENT
+        return knows_users and not (self._cut_off.is_left_behind or self._env.node.is_removed())
+
+    def _on_reports(self, outcomes: dict[NodeId, SentinelReport | RaftCacheError]) -> None:
+        here, is_connected = self._env.node_id, self._env.node.env.network.connected
+        self._reports |= {node: each for node, each in outcomes.items() if isinstance(each, SentinelReport)}
+        self._reports = {node: each for node, each in self._reports.items() if node == here or is_connected(node)}
+        self.master = _choose(list(self._reports.values()), self.master) if self._is_usable() else ""
+        if self.master:
+            old, self._last_master = self._last_master, self.master
+            if old not in ("", self.master):
+                self._on_switch(old, self.master)
+
+
+def _choose(reports: list[SentinelReport], current: str) -> str:
+    """Returns the address that a node should name, which has so far named `current`. It is "" if there is none."""
+    votes = Counter(each.master for each in reports if each.master)
+    ranked = [
+        (each.is_drained, -votes[each.redis_address], each.redis_address) for each in reports if each.redis_address
+    ]
+    best = min(ranked)[2] if ranked else ""
+    # A node that has just started may not have reached the others' master yet.
+    return best if current or votes[best] or not votes else ""
