@@ -34,6 +34,8 @@ x-settings: &settings
   RAFTCACHE_LISTEN__PEER: 0.0.0.0:7401
   RAFTCACHE_LISTEN__ADMIN: 0.0.0.0:7402
   RAFTCACHE_LISTEN__REDIS: 0.0.0.0:6379
+  # It names nodes as n1 to n4, so it serves only the containers of this network, and is not published.
+  RAFTCACHE_LISTEN__REDIS_SENTINEL: 0.0.0.0:26379
   RAFTCACHE_TLS__INSECURE: "true"
 
 services:

@@ -78,6 +78,10 @@ redis:
   enabled: true
   # The port of the Service.
   port: 6379
+  # Sentinel sends clients to the name of a pod, so it serves only those inside Kubernetes.
+  sentinel:
+    enabled: true
+    port: 26379
 
 # These objects need the Prometheus Operator. `labels` are those by which your Prometheus selects them.
 metrics:

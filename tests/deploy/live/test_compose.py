@@ -34,7 +34,8 @@ class ComposeDeployment:
         }
         self._run(
             "docker run --rm --network raftcache_default --entrypoint python raftcache"
-            """ -c 'import redis; assert redis.Redis("raftcache").ping()'"""
+            """ -c 'import redis; assert redis.Redis("raftcache").ping();"""
+            """ assert redis.Sentinel([("n2", 26379)]).master_for("mymaster").ping()'"""
         )
 
     def restart(self) -> None:

@@ -28,6 +28,11 @@ app.config_from_object("django.conf:settings", namespace="CELERY")
 def read(key):
     return cache.get(key)
 """
+PING_THROUGH_SENTINEL = """
+import os, redis
+options = {"username": "web", "password": os.environ["RAFTCACHE_PASSWORD"], "ssl": True, "ssl_ca_certs": "ca.crt"}
+assert redis.Sentinel([("raftcache", 26379)], sentinel_kwargs=options).master_for("mymaster", **options).ping()
+"""
 APPLICATION_PYTHON = f"DJANGO_SETTINGS_MODULE=settings {TOP}/.venv-redis/bin/python"
 
 
@@ -136,6 +141,7 @@ def test_django_and_celery_work_by_the_guide(sandbox: Sandbox, release: HelmRele
     with clients_writing(sandbox, "the kill"):
         sandbox.run(*guide("Kill a node"))
     assert "hello\n" == sandbox.run(read_in_worker)
+    sandbox.run(f"{python} -c '{PING_THROUGH_SENTINEL}'")
 
     sandbox.wait_for(f"[ $({count_backups}) -ge {before + 2} ]")
     sandbox.run(guide("Restore one database")[0].replace("/backups", backup["s3"]["url"]))

@@ -12,6 +12,9 @@ spec:
     - {name: client, port: 7400, targetPort: client}
     {{- if .Values.redis.enabled }}
     - {name: redis, port: {{ .Values.redis.port }}, targetPort: redis}
+    {{- if .Values.redis.sentinel.enabled }}
+    - {name: sentinel, port: {{ .Values.redis.sentinel.port }}, targetPort: sentinel}
+    {{- end }}
     {{- end }}
 ---
 apiVersion: v1

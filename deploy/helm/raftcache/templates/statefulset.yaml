@@ -58,6 +58,9 @@ spec:
             - --set=node.host=$(POD)
             {{- if .Values.redis.enabled }}
             - --set=listen.redis=0.0.0.0:6379
+            {{- if .Values.redis.sentinel.enabled }}
+            - --set=listen.redis_sentinel=0.0.0.0:26379
+            {{- end }}
             {{- end }}
             - --set=auth.required=true
             - --set=auth.bootstrap_token_file=/run/bootstrap/password
@@ -104,6 +107,9 @@ spec:
             - {name: admin, containerPort: 7402}
             {{- if .Values.redis.enabled }}
             - {name: redis, containerPort: 6379}
+            {{- if .Values.redis.sentinel.enabled }}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
             {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           # A node verifies its data when it starts, and gets 15 minutes for that.
