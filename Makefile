@@ -143,7 +143,7 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
-CHECKS := test-long oldest newest test-release wheels redis-suites zoo sim fuzz jepsen languages flips power-cuts test-deploy
+CHECKS := test-long oldest newest test-release wheels redis-suites redis-failover zoo sim fuzz jepsen languages flips power-cuts test-deploy
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
 OPTIONS_languages = NATIVE=1
@@ -194,6 +194,11 @@ conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with sev
 redis-suites: NATIVE ?= 1
 redis-suites: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
 	$(RUN) -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
+
+# make redis-failover FAILOVER_ARGS="--fault hang celery"        one library, while each node hangs
+redis-failover: NATIVE ?= 1
+redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Kill each node under five libraries that use Sentinel.
+	$(RUN) -m tests.redis_suites.failover $(FAILOVER_ARGS)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,
 # and the FastAPI example, whose instrumentation pins another release of OpenTelemetry.

@@ -19,7 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         checks:
-          - test-long redis-suites
+          - test-long redis-suites redis-failover
           - oldest newest test-release wheels
           - zoo sim fuzz
           - jepsen languages flips power-cuts

@@ -1,0 +1,180 @@
+"""Kills each of three nodes in turn while five libraries use them through Sentinel, with TLS and passwords.
+
+It prints each library's longest pause in seconds, and fails if one exceeds ten after a kill or a clean stop.
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import shutil
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+
+import redis
+
+from raftcache.server.system.dev_ca import create_authority, issue_node
+from tests.framework.processes.cluster import Cluster, Node, wait_until
+from tests.framework.processes.ports import free_port
+from tests.redis_suites.packages import PYTHON, TOP
+
+OUTPUT = TOP / "build" / "redis-failover"
+AUTHORITY = OUTPUT / "certs" / "ca.crt"
+USER, PASSWORD = "root", "a-password-for-tests"
+PAUSE_SECONDS_MAX = 10
+WATCH_SECONDS = 8
+"""How long the programs are watched at least after a fault. A pause may begin late, as when a lease ends."""
+GIVE_UP_SECONDS = 60
+COMMANDS = {
+    "redis-py": (PYTHON, "failover.py", "redis-py"),
+    "django": (PYTHON, "failover.py", "django"),
+    "celery": (PYTHON, "failover.py", "celery"),
+    "sidekiq": ("ruby", "sidekiq/failover.rb"),
+    "bullmq": ("node", "bullmq/failover.mjs"),
+}
+FAULTS = {"kill": Node.kill, "stop": Node.stop, "hang": Node.pause}
+
+
+class Program:
+    """A running program that prints `ok` after each success. Its output goes to a log, with the time of each line."""
+
+    def __init__(self, name: str, process: subprocess.Popen[str]) -> None:
+        self.name = name
+        self.successes: list[float] = []
+        self._process = process
+
+    def read_output(self) -> None:
+        assert self._process.stdout is not None
+        with (OUTPUT / f"{self.name}.log").open("w", buffering=1) as log:
+            for line in self._process.stdout:
+                log.write(f"{time.monotonic():.2f} {line}")
+                if line == "ok\n":
+                    self.successes.append(time.monotonic())
+
+    def has_succeeded_since(self, moment: float) -> bool:
+        return bool(self.successes) and self.successes[-1] > moment
+
+    def longest_pause(self, since: float) -> float:
+        moments = [since, *(each for each in self.successes if each > since), time.monotonic()]
+        return max(later - earlier for earlier, later in itertools.pairwise(moments))
+
+
+@contextlib.contextmanager
+def running(name: str, cluster: Cluster) -> Iterator[Program]:
+    """Runs a library's program, and kills it and its children at the end."""
+    ports = " ".join(str(port_of(node, "redis_sentinel")) for node in cluster.nodes)
+    variables = {"SENTINEL_PORTS": ports, "REDIS_USER": USER, "REDIS_PASSWORD": PASSWORD, "REDIS_CA": str(AUTHORITY)}
+    with subprocess.Popen(
+        COMMANDS[name],
+        cwd=TOP / "tests" / "redis_suites" / "programs",
+        env=os.environ | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        program = Program(name, process)
+        reader = threading.Thread(target=program.read_output)
+        reader.start()
+        try:
+            yield program
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            reader.join()
+
+
+@contextlib.contextmanager
+def serving_sentinel() -> Iterator[Cluster]:
+    """Runs three nodes with access control, whose Redis and Sentinel ports use TLS."""
+    create_authority(AUTHORITY.parent)
+    issued = issue_node(AUTHORITY.parent, "all")
+    settings: dict[str, object] = {
+        "tls.cert": f"redis={issued.certificate}, redis_sentinel={issued.certificate}",
+        "tls.key": issued.key,
+        "listen.advertise": "redis=localhost, redis_sentinel=localhost",
+    }
+    with contextlib.closing(Cluster(OUTPUT / "cluster", shards=3, settings=settings)) as cluster:
+        for node in cluster.nodes:
+            node.settings |= {f"listen.{port}": f"127.0.0.1:{free_port()}" for port in ("redis", "redis_sentinel")}
+        cluster.start()
+        cluster.enable_access_control(PASSWORD.encode())
+        yield cluster
+
+
+def port_of(node: Node, listener: str) -> int:
+    return int(str(node.settings[f"listen.{listener}"]).rpartition(":")[2])
+
+
+def agreed_master(cluster: Cluster) -> Node:
+    """Waits until all nodes name the same master, and returns it."""
+    named: set[int] = set()
+
+    def is_agreed() -> bool:
+        named.clear()
+        for node in cluster.nodes:
+            port, tls = port_of(node, "redis_sentinel"), {"ssl": True, "ssl_ca_certs": str(AUTHORITY)}
+            try:
+                with redis.Redis("localhost", port, username=USER, password=PASSWORD, **tls) as sentinel:
+                    named.add(sentinel.sentinel_master("mymaster")["port"])
+            except redis.RedisError:
+                return False
+        return len(named) == 1
+
+    wait_until(is_agreed, "all nodes to name the same master", poll_seconds=0.5)
+    return next(node for node in cluster.nodes if port_of(node, "redis") in named)
+
+
+def wait_for_successes(programs: list[Program], since: float) -> None:
+    def all_succeed() -> bool:
+        return all(each.has_succeeded_since(since) for each in programs)
+
+    wait_until(all_succeed, f"all programs to succeed; see {OUTPUT}", GIVE_UP_SECONDS, poll_seconds=0.1)
+
+
+def measure(cluster: Cluster, programs: list[Program], victim: Node, fault: str) -> list[float]:
+    """Injects the fault, starts the node again, and returns each program's longest pause in between."""
+    wait_for_successes(programs, time.monotonic() + 2)
+    began = time.monotonic()
+    FAULTS[fault](victim)
+    with contextlib.suppress(TimeoutError):
+        wait_for_successes(programs, began + WATCH_SECONDS)
+    pauses = [each.longest_pause(began) for each in programs]
+    victim.kill()
+    victim.start()
+    return pauses
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.redis_suites.failover", description=__doc__)
+    parser.add_argument("libraries", nargs="*", help=f"default: {' '.join(COMMANDS)}")
+    parser.add_argument("--fault", choices=FAULTS, default="kill", help="SIGKILL, SIGTERM or SIGSTOP")
+    options = parser.parse_args()
+    names = options.libraries or list(COMMANDS)
+    if unknown := set(names) - set(COMMANDS):
+        parser.error(f"no library {', '.join(unknown)}; there are {', '.join(COMMANDS)}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # leave no node behind
+    shutil.rmtree(OUTPUT, ignore_errors=True)
+    OUTPUT.mkdir(parents=True)
+
+    longest = 0.0
+    with serving_sentinel() as cluster, contextlib.ExitStack() as stack:
+        agreed_master(cluster)
+        programs = [stack.enter_context(running(name, cluster)) for name in names]
+        print(f"{options.fault:<12}", *(f"{name:>9}" for name in names))
+        for victim in [*cluster.nodes, None]:
+            # The last round hits the master, whichever node that is by then.
+            master = agreed_master(cluster)
+            pauses = measure(cluster, programs, victim or master, options.fault)
+            label = f"{master.name} (master)" if victim in (None, master) else victim.name
+            print(f"{label:<12}", *(f"{pause:9.1f}" for pause in pauses), flush=True)
+            longest = max(longest, *pauses)
+    if longest > PAUSE_SECONDS_MAX and options.fault != "hang":
+        raise SystemExit(f"a library paused for more than {PAUSE_SECONDS_MAX} s; see the logs in {OUTPUT}")
+
+
+if __name__ == "__main__":
+    main()
