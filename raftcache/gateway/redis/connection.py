@@ -11,7 +11,7 @@ Rules of this file:
 - While its user is short of memory, a connection needs a `Reservation` for much input or a large reply. Meanwhile the
   input waits in TCP.
 - A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
-  client from reconnecting to a member.
+  client from reconnecting to a member. The Sentinel port does the same while the node cannot check logins.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 - While access control is on, a connection that has not signed in gets little time and memory. It is among
   `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
@@ -24,6 +24,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import share_of
@@ -298,6 +299,8 @@ class RedisConnection(ClientSocket):
         if self._scheduler.is_node_removed or self.client.has_given_up():
             self._quitting = True
         parser, client = self._parser, self.client
+        if client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT:
+            self._quitting = True
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
