@@ -34,6 +34,10 @@ def redis(cluster: Cluster) -> Iterator[list[Redis]]:
     """A client of each node, of which two follow."""
     clients = [Redis.from_url(f"redis://{node.settings['listen.redis']}", socket_timeout=120) for node in cluster.nodes]
     clients[0].flushall()
+    # The large replies of an earlier test may have ended a session. A crowded machine repeats a large write, whose outcome
+    # would then be unknown.
+    for each in clients:
+        each.getdel("absent")
     yield clients
     for each in clients:
         each.close()

@@ -647,3 +647,14 @@ def test_sequence_numbers_above_32_bits_survive_a_reload(shard: Shard) -> None:
     shard.reload()
     assert "SESSION_WINDOW" == shard.refused(Increment(b"n"), acknowledged).reason
     assert (first, b"2") == (shard.one(Increment(b"n"), latest), shard.value(b"n"))
+
+
+def test_huge_replies_end_their_own_sessions_before_older_small_ones() -> None:
+    """Two replies of the largest size exceed the limit of all sessions."""
+    shard = Shard(limits=LimitsSection(session_reply_bytes_max=1000, session_reply_bytes_total_max=32_000))
+    small, first, second = sessions = [shard.one(OpenSession()).session for _ in range(3)]
+    swap = Put(b"k", bytes(16_000), return_previous=True)
+    for session in sessions:
+        shard.one(swap, SessionStamp(session, 1, 1))
+    retries = [shard.one(swap, SessionStamp(session, 1, 1)) for session in (small, first, second)]
+    assert [False, True, False] == [isinstance(each, Failure) for each in retries]
