@@ -164,6 +164,7 @@ def main() -> None:
     with serving_sentinel() as cluster, contextlib.ExitStack() as stack:
         agreed_master(cluster)
         programs = [stack.enter_context(running(name, cluster)) for name in names]
+        wait_until(lambda: all(each.successes for each in programs), f"all programs to start; see {OUTPUT}")
         print(f"{options.fault:<12}", *(f"{name:>9}" for name in names))
         for victim in [*cluster.nodes, None]:
             # The last round hits the master, whichever node that is by then.
