@@ -67,6 +67,7 @@ SCALED = {
     "AT_ONCE_MAX": 8,
     "PAGES_AT_ONCE": 4,
     "PAUSE_ARGUMENTS": 16,
+    "STEP_ARGUMENTS": 16,
     "PAUSE_BYTES": 16 << 10,
     "PACED_BYTES": 4 << 10,
     "IN_FLIGHT_MAX": 16,
