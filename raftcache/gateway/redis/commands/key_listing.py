@@ -124,7 +124,7 @@ class _Listing:
                 return list(found)
 
 
-class _Scan:
+class _ScanProgress:
     """The matches that consecutive SCANs of a call with one pattern have found, in the order of their cursors.
 
     A cursor is the hash of a key, so the keys behind it can be found in two ways: by reading the whole database in
@@ -186,9 +186,9 @@ def run_scan(view: SlotView, start: int, reader: ArgumentReader) -> object:
     cost far more than in Redis.
     """
     options, scan = parse_scan(start, reader), view.last_scan
-    if not isinstance(scan, _Scan) or scan.listing.pattern.glob != options.pattern.glob:
-        view.meter.release_read(scan.size if isinstance(scan, _Scan) else 0)
-        scan = _Scan(_Listing(view, "scan", options.pattern))
+    if not isinstance(scan, _ScanProgress) or scan.listing.pattern.glob != options.pattern.glob:
+        view.meter.release_read(scan.size if isinstance(scan, _ScanProgress) else 0)
+        scan = _ScanProgress(_Listing(view, "scan", options.pattern))
         view.last_scan = scan
     cursor, matches = scan.page(view, min(max(1, start), CURSOR_END))
     keys: list[object] = [

@@ -58,7 +58,7 @@ class LuaProcess:
         self._writable.register(self._input, select.POLLOUT)
         self._unsent: bytes | memoryview = b""
         self._later_pieces: Iterator[bytes] = iter(())
-        self._incoming = _MessageReader(self._output).messages(message_bytes_max)
+        self._incoming = _PipeReader(self._output).messages(message_bytes_max)
 
     def send(self, message: list[bytes]) -> None:
         """Begins to write a message for which the process waits. `receive` writes the rest. Raises: `OSError`."""
@@ -100,7 +100,7 @@ def _packed_pieces(parts: list[bytes]) -> Iterator[bytes]:
         yield from [b"".join(some)] if 0 < sum(map(len, some)) <= PIPE_BYTES else filter(None, some)
 
 
-class _MessageReader:
+class _PipeReader:
     """Reads the messages of the process. Its generators yield None where the caller may pause."""
 
     def __init__(self, pipe: FileIO) -> None:
