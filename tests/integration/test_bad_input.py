@@ -10,6 +10,7 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.shares import allowance
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 from tests.framework.network.grpc_errors import refused
@@ -258,7 +259,8 @@ def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_g
     served = [result for result in results if result.WhichOneof("result") == "put"]
     refused_ = [result.error for result in results if result.WhichOneof("result") == "error"]
     # A batch is submitted over several turns of the event loop, so its first responses may free capacity for later puts.
-    assert {"put"} == {result.WhichOneof("result") for result in results[:IN_FLIGHT_MAX]}
+    share = allowance(IN_FLIGHT_MAX, held_by_others=0, owner=1)
+    assert {"put"} == {result.WhichOneof("result") for result in results[:share]}
     assert 0 < len(refused_) == len(operations) - len(served)
     assert {"OVERLOADED"} == {error.reason for error in refused_}
     assert all(error.definite and error.retryable for error in refused_)
