@@ -3,7 +3,7 @@
 Rules of this file:
 - each section of the configuration file is a frozen dataclass. A field's metadata has its range and its description.
   The loader, the sample file and the documentation read them there, so none of the three can differ from this file;
-- a setting with a description is *public*. Together with the cluster's there are at most 62. One with a docstring
+- a setting with a description is *public*. Together with the cluster's there are at most 65. One with a docstring
   instead is *internal*: tests and benchmarks may set it, but it is named only to somebody who has set one. A value that
   nothing varies is a constant of the module that uses it;
 - components take whole sections, and declare no default again. This module is compiled, because every request reads it;
@@ -782,8 +782,15 @@ class RedisSection:
     """The size limit of each database that this node creates. Beyond it, keys are evicted by the policy s3fifo. 0 means
     no limit and no eviction. CONFIG SET maxmemory changes an existing database.
     """
-    script_memory_bytes: int = field(default=256 << 20, metadata=_size(16 << 20, 1 << 30))
-    """The memory limit of the Lua interpreter, including garbage. Passing a value on takes several times its size."""
+    script_memory_bytes: int = field(
+        default=256 << 20,
+        metadata=_size(
+            16 << 20,
+            1 << 30,
+            description="The memory of one user's Lua interpreter. Passing a value on takes several times its size.",
+        ),
+    )
+
     tracking_bytes_max: int = field(default=64 << 20, metadata=_size(1 << 20, 1 << 30))
     """The memory in which a node records the keys that clients with CLIENT TRACKING have read. A short key takes about
     800 bytes. Beyond the limit, the least recently read keys of the user who holds the most memory are invalidated.

@@ -1,4 +1,4 @@
-"""Users meet at most 62 settings, all on one page, and nothing sends them to an internal one."""
+"""Users meet at most 65 settings, all on one page, and nothing sends them to an internal one."""
 
 import ast
 import re
@@ -18,11 +18,11 @@ ALL = [*(f"{section}.{key}" for section in section_names() for key in section_fi
 INTERNAL = re.compile(rf"\b(?:{'|'.join(re.escape(name) for name in ALL if name not in PUBLIC)})\b")
 
 
-def test_the_reference_lists_at_most_62_settings() -> None:
+def test_the_reference_lists_at_most_65_settings() -> None:
     """The settings of a node and those of the cluster count together."""
     page = (TOP / "docs/operating/settings-reference.md").read_text()
     assert PUBLIC == re.findall(r"^\| `(.+?)`", page, re.MULTILINE), "run `make docs`"
-    assert len(PUBLIC) <= 62
+    assert len(PUBLIC) <= 65
 
 
 def test_no_document_or_deployment_names_an_internal_setting() -> None:

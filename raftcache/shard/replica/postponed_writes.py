@@ -29,7 +29,7 @@ SHARED_TICKS: Final = 300
 """For how long (30 s) a shard counts as shared after writes of two namespaces have followed each other."""
 
 
-class _Share:
+class _UnappliedWrites:
     """The proposed writes of one namespace that have no reply yet."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class PostponedWrites:
         self._timers = timers
         self._latches: dict[Latch, Request] = {}
         """The latches in force, each with the write that has acquired it."""
-        self._shares: dict[int, _Share] = {}
+        self._shares: dict[int, _UnappliedWrites] = {}
         self._last_namespace = NO_NAMESPACE
         self._shared_until_tick = 0
         self._full: set[int] = set()
@@ -81,7 +81,7 @@ class PostponedWrites:
         elif namespace != NO_NAMESPACE:
             share = self._shares.get(namespace)
             if share is None:
-                share = self._shares[namespace] = _Share()
+                share = self._shares[namespace] = _UnappliedWrites()
             share.add(write)
 
     def maybe_add(self, write: Request) -> bool:
@@ -131,4 +131,4 @@ class PostponedWrites:
 
     def forget_proposals(self) -> None:
         """Empties the shares, because the proposals of an earlier term may never be applied."""
-        self._shares = {namespace: _Share() for namespace in self._full}
+        self._shares = {namespace: _UnappliedWrites() for namespace in self._full}

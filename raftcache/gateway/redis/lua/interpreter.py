@@ -36,8 +36,8 @@ from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
 """The longest time that one event-loop iteration spends on scripts, so that the loop's lag stays below 5 ms."""
-STUCK_NS: Final[int] = 30_000 * NS_PER_MS
-"""A script's process is killed if it is silent for this much longer than its limit of CPU time."""
+STUCK_NS: Final[int] = 150_000 * NS_PER_MS
+"""A script's process is killed if it is silent for this much longer than `redis.script_cpu_ms`. It may have earned 120 s."""
 RUNNING_MAX: Final = 4
 """The most scripts that run at once. Each belongs to a different user, and may use `redis.script_memory_bytes`."""
 PROCESSES_MAX: Final = 32
