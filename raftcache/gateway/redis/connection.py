@@ -184,7 +184,6 @@ class RedisConnection(ClientSocket):
         self.request_turn()
 
     def _hang_up(self) -> None:
-        """Records that the client has hung up and might not read further replies, and ends its blocking command."""
         self.hung_up = True
         self.client.interrupt_blocking()
 
@@ -367,7 +366,6 @@ class RedisConnection(ClientSocket):
         return True
 
     def _require_sign_in(self, now_ns: int) -> None:
-        """Counts the connection as one that has not signed in, and starts its timeout."""
         self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
         self._listener.limiter.anonymous.add(self, host_of(self.address))
 
@@ -487,7 +485,6 @@ class ConnectionScheduler:
         self._anonymous.defer(partial(self._serve_anonymous, connection), host_of(connection.address))
 
     def _serve_anonymous(self, connection: RedisConnection) -> None:
-        """Gives a turn to a connection that has not signed in."""
         self._serve(connection, self._begin_iteration())
 
     def _begin_iteration(self) -> int:

@@ -163,7 +163,6 @@ class PendingWrites:
         return self._eviction_gate.behind
 
     def set_evictions_only(self, behind: bool) -> None:
-        """Sets whether eviction is lagging (`behind`). While it is, all writes but evictions are held back."""
         self._eviction_gate.behind = behind
         self.add_gate(self._eviction_gate)
 
@@ -299,11 +298,7 @@ class PendingWrites:
         return batch, commands, epoch
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
-        """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.
-
-        This is a safeguard in case the gateway's validation misses something, such as a number too large for its field.
-        Only that request then fails, and the replica keeps running.
-        """
+        """Refuses the requests whose commands cannot be encoded, in case validation has missed one, and requeues the rest."""
         good = []
         for request in batch:
             assert request.operation.writes(), "reads are never proposed"

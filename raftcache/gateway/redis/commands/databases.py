@@ -99,14 +99,12 @@ class DatabaseChange:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _on_adopted(self, outcome: object) -> None:
-        """Replies OK once the shards have adopted the new list of namespaces, or an error if that wait has failed."""
         if isinstance(outcome, RaftCacheError):
             self._fail(outcome)
         else:
             self._reply("OK")
 
     def _on_timeout(self) -> None:
-        """Fails the change at its deadline, unless the client already has its reply."""
         self._fail(DeadlineExpired(self._obstacle or "the catalog or a shard did not respond; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
@@ -114,7 +112,6 @@ class DatabaseChange:
         self._reply(OutcomeUnknown(error.message) if self._begun else error)
 
     def _reply(self, reply: object) -> None:
-        """Sends the client the reply of its command, unless it already has one."""
         if not self._replied:
             self._replied = True
             self._done(reply)

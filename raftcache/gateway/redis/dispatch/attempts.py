@@ -75,7 +75,6 @@ class AttemptTracker:
         return True
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
-        """Returns the cached leader of `shard`, or None if none is known."""
         if shard not in self._leaders:
             try:
                 self._leaders[shard] = self._env.leader_of(shard)

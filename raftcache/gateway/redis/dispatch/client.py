@@ -166,11 +166,9 @@ class RedisClient(ClientState):
             self._replies_off = mode == b"OFF"
 
     def unsubscribe_all(self) -> None:
-        """Ends all pub/sub subscriptions of this client."""
         self.services.pubsub.unsubscribe_all(self)
 
     def stop_tracking(self) -> None:
-        """Switches CLIENT TRACKING off, if it is on."""
         tracking, self.tracking = self.tracking, None
         if tracking is not None:
             self.tracker.disable(tracking)
@@ -361,7 +359,6 @@ class RedisClient(ClientState):
         return None
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
-        """Adds a command to the open transaction, and replies QUEUED."""
         yield from self.transaction.queue(call, self.env.gateway.limits.redis_call_bytes_max)
         self.complete(pending, b"+QUEUED\r\n")
         return None
@@ -493,7 +490,6 @@ class RedisClient(ClientState):
         return pending
 
     def _complete_with_value(self, pending: PendingReply, reply: object) -> None:
-        """Encodes `reply`, and completes `pending` with it."""
         self.complete(pending, encode(reply, self.protocol))
 
     def complete(self, pending: PendingReply, reply: bytes) -> None:

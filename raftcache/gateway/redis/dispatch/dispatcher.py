@@ -196,7 +196,6 @@ class Dispatcher(SenderContext):
                     self._send_attempt(slot_request, slot_request.sender)
 
     def _queue_write(self, slot_request: SlotRequest) -> None:
-        """Adds a write to the queue in which it waits for a sequence number."""
         key = slot_request.write_queue_key()
         queue = self._write_queues.get(key)
         if queue is None:
@@ -245,7 +244,6 @@ class Dispatcher(SenderContext):
             self._send_attempt(first, group if len(group.requests) > 1 else first.sender)
 
     def _send_attempt(self, slot_request: SlotRequest, sender: Sender) -> None:
-        """Has `sender` send a routed request, for the first time or as a retry."""
         stamp = _session_stamp(slot_request)
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
         sender.send(self, slot_request, slot_request.deadline_ns, stamp)
@@ -426,7 +424,6 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
-    """Returns whether a request whose attempt failed with `error` should be sent again."""
     if isinstance(error, DatabaseKindChanged) or (slot_request.is_blocking() and not slot_request.in_doubt):
         return False
     if isinstance(error, SessionExpired):
@@ -439,7 +436,6 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
 
 
 def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
-    """Returns the session stamp of a write, or None if the request has no session."""
     session = slot_request.session
     if session is None:
         return None
@@ -447,6 +443,5 @@ def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
 
 
 def _release_sequence(slot_request: SlotRequest) -> None:
-    """Releases the request's sequence number, if it holds one."""
     if slot_request.session is not None:
         slot_request.session.release_sequence(slot_request)

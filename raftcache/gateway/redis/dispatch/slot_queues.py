@@ -129,7 +129,6 @@ class SlotQueues(RequestOwner):
         self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
     def _start(self, request: SlotRequest) -> None:
-        """Marks the request's slot as busy, and sends the request or adds it to `_overflow`."""
         self._busy.add(request.slot)
         if len(self._busy) - len(self._overflow) > IN_FLIGHT_MAX:
             if self._overflow or not request.is_light:

@@ -84,8 +84,7 @@ class SlotRequest:
 
     Each time the request is sent is an *attempt*. A write is *in doubt* if a failed attempt may have taken effect.
 
-    Subclasses define where the replies go. The client's namespace and protocol do not change while the request is in
-    flight.
+    The client's namespace and protocol do not change while the request is in flight.
     """
 
     def __init__(
@@ -154,9 +153,8 @@ class SlotRequest:
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
 
     def continue_in_doubt_as(self, parts: list["SlotRequest"]) -> None:
-        """Replaces this merged write, whose outcome is unknown, with its `parts`. Each part takes over one of the
-        write's sequence numbers, and is marked as in doubt. The parts are sent again one by one, before any later
-        request for the slot.
+        """Replaces this merged write in doubt with its `parts`, each with one of its sequence numbers. They are sent again
+        one by one, before any later request for the slot.
         """
         session = self.session
         assert session is not None, "a write in flight has no session"
@@ -184,9 +182,7 @@ class SlotRequest:
         return [self]
 
     def is_blocking(self) -> bool:
-        """Returns whether the request runs a blocking command such as BLPOP. Such a request is retried only while an
-        earlier attempt may have taken effect. Those retries go on past its deadline, until `is_withdrawn` is true.
-        """
+        """Returns whether the request runs a command such as BLPOP: it is retried only in doubt, and without a deadline."""
         return False
 
     def is_withdrawn(self) -> bool:

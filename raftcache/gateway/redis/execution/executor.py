@@ -152,7 +152,6 @@ class CallExecutor:
         return self._gateway.clock.monotonic_ns() + self._timeout_ns
 
     def _enqueue(self, run: RunningCall) -> None:
-        """Adds a call to the queue of its slot."""
         call = run.call
         batches = self._batches.setdefault((call.shard, call.slot, call.namespace), [])
         queue = batches[0].queue if batches else deque()
@@ -196,11 +195,9 @@ class CallExecutor:
             self._make_due(batch)
 
     def _is_turn_over(self) -> bool:
-        """Returns whether this event-loop iteration has used up its time, or its bytes of responses."""
         return self._turn_bytes > TURN_BYTES_MAX or self._budget.spent()
 
     def _make_due(self, batch: CallBatch) -> None:
-        """Queues a batch for its next step, and asks the event loop to run the executor."""
         self._due.add(batch, batch.group)
         self._schedule()
 
