@@ -100,7 +100,7 @@ async def test_bad_requests_are_told_apart(rc: Any) -> None:
         await rc.put("k" * 70_000, b"v")
     assert raised.value.metadata["limit"]
     with pytest.raises(ValueTooLarge):
-        await rc.put("k", bytes(2 << 20))
+        await rc.put("k", bytes((16 << 20) + 1))
 
 
 @pytest.mark.slow

@@ -256,7 +256,6 @@ def test_the_full_sizes_are_the_real_limits() -> None:
         long_key_bytes=limits.key_bytes_max,
         name_bytes=pubsub.NAME_BYTES_MAX,
         value_bytes=limits.value_bytes_max,
-        call_bytes=limits.transaction_bytes_max,
         argument_bytes=parser.ARGUMENT_BYTES_MAX,
         command_bytes=limits.redis_call_bytes_max,
         reply_bytes=limits.batch_reply_bytes_max,

@@ -399,7 +399,7 @@ def test_a_new_limit_needs_no_such_link_either() -> None:
     assert 1 << 20 == scene.leader.replica().machine.namespaces.shares[number].bytes_max
 
 
-def test_puts_from_before_and_after_a_conversion_are_not_grouped() -> None:
+def test_puts_from_before_and_after_a_change_of_namespaces_are_not_grouped() -> None:
     """They wait for the same session and name the same namespace number, but a group has only one epoch."""
     scene, epochs = Scene(), {}
     early, late = scene.servers.connect(scene.third), scene.servers.connect(scene.third)
@@ -416,15 +416,14 @@ def test_puts_from_before_and_after_a_conversion_are_not_grouped() -> None:
     early.send("SET early 1")
     scene.nodes.run()
     (open_session,) = scene.nodes.held
-    scene.convert()
-    late.call("SELECT 2")
+    late.pipeline("SELECT 9", "DBSIZE", "SELECT 0")
     late.send("SET late 1")
     scene.nodes.run()
     scene.nodes.hold_calls = record
     scene.nodes.let_go(open_session)
     assert [b"OK", b"OK"] == early.replies(1) + late.replies(1)
-    assert {b"early": before, b"late": scene.third.engine.metadata.namespaces.epoch} == epochs
-    assert [b"late", b"price"] == sorted(scene.old_keys())
+    after = scene.third.engine.metadata.namespaces.epoch
+    assert ({b"early": before, b"late": after}, True) == (epochs, after > before)
 
 
 def test_merged_puts_with_different_results_are_not_repeated_together() -> None:

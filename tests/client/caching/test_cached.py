@@ -222,7 +222,8 @@ def test_a_result_that_cannot_be_read_is_computed_again(client: Client) -> None:
 
 def test_the_function_runs_where_the_cache_fails(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     """If the cache fails, the function runs with a warning unless told to raise; an invalidation always reports failure."""
-    assert 2 << 20 == len(call(client, lambda: bytes(2 << 20), codec=codecs.BYTES, fail_open=True))
+    size = (16 << 20) + 1
+    assert size == len(call(client, lambda: bytes(size), codec=codecs.BYTES, fail_open=True))
     assert "value_bytes_max" in caplog.text
     assert client.get(CLAIM) is None
     with Client(f"127.0.0.1:{free_port()}", timeout=0.05) as lost:

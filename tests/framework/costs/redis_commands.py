@@ -276,8 +276,8 @@ class Sizes:
     long_key_bytes: int = 64 << 10
     name_bytes: int = 1024
     """The length of the longest channel name or pattern."""
-    value_bytes: int = 1 << 20
-    call_bytes: int = 4 << 20
+    value_bytes: int = 16 << 20
+    call_bytes: int = 64 << 20
     argument_bytes: int = 20 << 20
     command_bytes: int = 128 << 20
     call_pages: int = 12_000

@@ -48,7 +48,7 @@ def test_a_reply_inside_a_script_is_limited() -> None:
 def test_what_a_script_returns_is_limited() -> None:
     """The node refuses the reply when the script's process announces it."""
     wire = small_limits()
-    assert "limits.batch_reply_bytes_max" in wire.call(script("return ('x'):rep(200000)"))
+    assert "limits.redis_call_bytes_max" in wire.call(script("return ('x'):rep(200000)"))
     assert 1 == wire.call(script("return 1"))
 
 
