@@ -20,7 +20,7 @@ from raftcache.statemachine.codec import MalformedBytes, decode_operation
 from raftcache.statemachine.model.collection_records import PAGES, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import CEILINGS, COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.results import CommitResult, Failure
-from raftcache.statemachine.operations import OptimisticCommit
+from raftcache.statemachine.operations import Delete, KeyOperation, OptimisticCommit, Put, Touch
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable, record_keys_of
 from raftcache.statemachine.tables.write_set import WriteSet
@@ -80,6 +80,8 @@ class SteppedCommit:
             else:
                 part.check(CEILINGS)
                 table.written_collections |= part.collection_ids()
+                if part.namespace not in table.namespaces.limited:
+                    part = replace(part, changes=[change for change in part.changes if _may_fail(change)])
             for step in part.divide(LOOKUPS_AT_ONCE):
                 yield step.lookups(table) if table.records.is_cold() else []
                 try:
@@ -119,6 +121,11 @@ def read_part(table: KeyTable, commit: OptimisticCommit, number: int) -> Optimis
     if not isinstance(part, OptimisticCommit) or (part.slot, part.namespace) != (commit.slot, commit.namespace):
         raise InvalidRequest("a part of the commit belongs to another slot or namespace")
     return part
+
+
+def _may_fail(change: KeyOperation) -> bool:
+    """Returns whether anything but a quota can refuse a valid change."""
+    return not isinstance(change, (Put, Delete, Touch)) or change.reads() or change.needs_requester()
 
 
 def _part_key(commit: OptimisticCommit, number: int) -> bytes:

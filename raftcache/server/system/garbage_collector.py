@@ -46,6 +46,7 @@ class GarbageCollector:
         gc.freeze()
         open_replicas()
         gc.set_threshold(*THRESHOLDS)
+        self._usual_blocks = sys.getallocatedblocks()
 
     def maybe_collect(self) -> None:
         """Runs a full collection if one is due, and returns the free memory to the kernel."""

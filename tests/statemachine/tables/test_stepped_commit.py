@@ -117,4 +117,4 @@ def test_a_short_commit_of_large_values_is_applied_in_steps() -> None:
         counts.add((machine.key_count, machine.mid_command))
         results += machine.resume(1)
     assert ([True], 0) == ([each.succeeded for each in results], machine.key_count)
-    assert {(5, False), (5, True), (4, True), (3, True), (2, True), (1, True), (0, True)} == counts
+    assert {(5, True), (4, True), (3, True), (2, True), (1, True), (0, True)} == counts

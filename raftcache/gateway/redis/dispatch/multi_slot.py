@@ -142,13 +142,17 @@ class MultiSlotRequest:
         """Stores one slot's replies. They are dropped if the client has disconnected, because no memory limit would
         cover them.
         """
-        if not self._client.connection.lost:
-            size = 0
-            for position, reply in zip(part.positions, replies, strict=False):
-                piece = self._pieces[position] = self._reply_limit.fit(reply, wrote=part.writes)
-                size += len(piece)
-            self._charge(size)
+        (run_at_once if len(replies) <= AT_ONCE_MAX else self._client.env.pacer.start)(self._store(part, replies))
+
+    def _store(self, part: _SlotPart, replies: list[bytes]) -> Steps:
+        for at, reply in enumerate(replies):
+            if self._client.connection.lost:
+                break
+            piece = self._pieces[part.positions[at]] = self._reply_limit.fit(reply, wrote=part.writes)
+            self._charge(len(piece))
+            yield
         self._count_part()
+        return None
 
     def on_part_failed(self, part: _SlotPart, error: RaftCacheError) -> None:
         """Stores `error` as the reply of each command of one slot. They share its memory."""
