@@ -1,11 +1,12 @@
 """Redis servers on an in-process cluster whose shard tests split."""
 
 from raftcache.catalog.metadata import with_setting
+from raftcache.config.settings import LimitsSection
 from raftcache.ids import ShardId
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.operations import OpenShard
-from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers
 from tests.framework.nodes.cluster import SHARD, RecordedRpc
 from tests.framework.nodes.split_cluster import SplitCluster
 
@@ -19,8 +20,8 @@ class SplitServers(RedisServers):
     cluster_class = SplitCluster
     nodes: SplitCluster
 
-    def __init__(self, count: int = 3, *, kind: str) -> None:
-        super().__init__(count, kind=kind)
+    def __init__(self, count: int = 3, *, kind: str, limits: LimitsSection = LIMITS) -> None:
+        super().__init__(count, kind=kind, limits=limits)
         self.set_setting("balance", "off")
         self.nodes.place_leaders()
 

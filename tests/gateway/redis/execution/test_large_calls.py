@@ -18,6 +18,7 @@ from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Scan, ScanResult
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, Words, script
+from tests.framework.gateway.split_servers import SplitServers
 from tests.framework.nodes.cluster import SHARD, InProcessNode
 from tests.simulation.zoo import broken
 
@@ -89,6 +90,26 @@ def test_a_leader_that_dies_in_the_middle_loses_nothing(when: Callable[[StateMac
     assert [b"1"] * len(KEYS) == wire.call([b"MGET", *KEYS])
     wait_until_no_garbage(servers)
     assert 0 == machine_of(leader).keys_in(PAGES)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_split_between_the_parts_loses_nothing() -> None:
+    """The transaction runs once, in a child, and the parts that the split has copied there are deleted."""
+    servers = SplitServers(kind="pinned", limits=TINY)
+    wire, leader = servers.connect(), servers.nodes.lead()
+    fill(wire)
+    machine, executor = machine_of(leader), servers.by_node[leader]._executor
+    submit = executor.submit
+    with patch.object(executor, "submit", lambda: is_half_logged(machine) or submit()):
+        wire.send(*COUNT_ALL)
+        servers.until(lambda: is_half_logged(machine))
+        servers.split()
+        assert (False, True) == (machine.is_open, is_half_logged(machine))
+    servers.by_node[leader].env.schedule()
+    assert [1] * len(KEYS) == wire.replies(len(COUNT_ALL))[-1]
+    children = [leader.replica(shard).machine for shard in leader.engine.registry.owners]
+    servers.until(lambda: sum(child.record_count for child in children) == len(KEYS))
 
 
 def test_no_read_sees_a_part_of_a_commit() -> None:
