@@ -26,8 +26,8 @@ OWN, FOREIGN = PREFIX + b"k", b"{t}x"
 """A key with the prefix that some users are limited to, and one without it in the same slot."""
 
 USERS: dict[str, tuple[tuple[str | Role, ...], str]] = {
-    "admin": (("admin",), "rwRW"),
-    "readwrite": (("readwrite",), "rwRW"),
+    "admin": (("admin",), "rwRWc"),
+    "readwrite": (("readwrite",), "rwRWc"),
     "readonly": (("readonly",), "rR"),
     "operator": (("operator",), ""),
     "monitor": (("monitor",), ""),
@@ -41,7 +41,7 @@ USERS: dict[str, tuple[tuple[str | Role, ...], str]] = {
     "prefix-writer": ((prefix_role(PREFIX, Access.WRITE),), "w"),
 }
 """The roles of each user, and its rights in the default namespace: `r` and `w` for reading and writing the keys with
-`PREFIX`, and `R` and `W` for all others.
+`PREFIX`, `R` and `W` for all others, and `c` for caching in the client.
 """
 
 EXISTS = types_pb2.Condition(exists=True)
@@ -89,7 +89,7 @@ REQUESTS: list[tuple[Message, str]] = [
     (kv_pb2.DeleteRangeRequest(lo=PREFIX), "rwRW"),
     (watch_pb2.WatchRequest(create=watch_pb2.WatchCreate(prefix=PREFIX)), "r"),
     (watch_pb2.WatchRequest(create=watch_pb2.WatchCreate(key=FOREIGN)), "R"),
-    (cache_pb2.CacheRequest(hello=cache_pb2.CacheHello(token=bytes(16))), "r"),
+    (cache_pb2.CacheRequest(hello=cache_pb2.CacheHello(token=bytes(16))), "c"),
     (kv_pb2.BatchRequest(operations=[PUT_OWN, PUT_OWN]), "w"),
     (kv_pb2.BatchRequest(operations=[PUT_FOREIGN, PUT_FOREIGN]), "W"),
     # These name no key. The state machine checks who owns the lease or session.

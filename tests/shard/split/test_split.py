@@ -154,12 +154,12 @@ def test_requests_wait_for_the_children_and_need_no_tick(step: Callable[[Operati
 
 @pytest.mark.slow
 def test_waiting_requests_cannot_keep_the_children_from_opening() -> None:
-    """The commands of a split pass although the writes that wait for it have used up the node's limit on requests."""
+    """The commands of a split pass although the writes that wait for it have used up their share of the requests."""
     nodes = loaded(in_flight_requests_max=8)
     nodes.begin_split()
     hold(nodes, is_open)
     child, key = (UPPER, HIGH_KEY) if nodes.machine(LOWER).is_open else (LOWER, LOW_KEY)
-    writes = [nodes.put(nodes.lead(child), key) for _ in range(8)]
+    writes = [nodes.put(nodes.lead(child), key) for _ in range(7)]
     release(nodes)
     assert {WriteResult} == {type(write.result) for write in writes}
 

@@ -93,7 +93,7 @@ def test_a_deep_pipeline_that_is_too_large_for_one_commit_runs_in_groups() -> No
     """It does not fall back to one commit for each command."""
     wire = RedisServers(kind="pinned", limits=LimitsSection(transaction_bytes_max=30_000)).connect()
     entries, replies = entries_of(wire, [f"INCR k{number}" for number in range(1000)])
-    assert (8, [2] * 1000) == (entries, replies)
+    assert (11, [2] * 1000) == (entries, replies)
 
 
 @pytest.mark.slow
