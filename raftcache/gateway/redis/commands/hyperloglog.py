@@ -12,9 +12,9 @@ import struct
 from typing import Final
 
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, STRINGS
 from raftcache.gateway.redis.protocol.replies import CommandError

@@ -14,8 +14,8 @@ from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern

@@ -9,8 +9,8 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import MILLISECONDS, SECONDS, UNIX_MILLISECONDS, UNIX_SECONDS, TimeUnit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text

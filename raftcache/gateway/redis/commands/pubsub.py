@@ -8,10 +8,10 @@ from typing import Final
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, NO_ARGUMENTS, STRING, STRINGS, VALUE, fixed, optional
 from raftcache.gateway.redis.protocol.packing import pack

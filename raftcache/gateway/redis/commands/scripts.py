@@ -23,7 +23,6 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import (
     STEP_ARGUMENTS_MAX,
     CommandCall,
@@ -38,6 +37,7 @@ from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, d
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import PAUSE_BYTES, WORK_UNIT_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     NO_ARGUMENTS,

@@ -21,8 +21,8 @@ from raftcache.gateway.redis.commands.arguments import (
     parse_decimal,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced, suspendable
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
+from raftcache.gateway.redis.execution.pausing import paced, pausable_steps
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
@@ -101,7 +101,7 @@ def _get(view: SlotView, key: bytes) -> object:
     item = view.look_up(key)
     if item is None or item.collection is None:
         return None if item is None else item.value
-    return suspendable(partial(view.value, key))
+    return pausable_steps(partial(view.value, key))
 
 
 def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> object:

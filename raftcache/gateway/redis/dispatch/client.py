@@ -22,7 +22,6 @@ from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.cold_calls import UNPACED_ARGUMENTS_MAX, suspendable
 from raftcache.gateway.redis.execution.command_table import (
     CommandCall,
     CommandTable,
@@ -34,6 +33,7 @@ from raftcache.gateway.redis.execution.command_table import (
 )
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, run_at_once
+from raftcache.gateway.redis.execution.pausing import UNPACED_ARGUMENTS_MAX, pausable_steps
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
@@ -322,7 +322,7 @@ class RedisClient(ClientState):
 
     def _begin_in_steps(self, command: RedisCommand[Any], arguments: list[bytes], pending: PendingReply) -> Steps:
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
-        call = yield from suspendable(partial(self._validate, command, arguments))
+        call = yield from pausable_steps(partial(self._validate, command, arguments))
         assert isinstance(call, CommandCall)
         steps = self._begin(call, pending)
         if steps is not None:

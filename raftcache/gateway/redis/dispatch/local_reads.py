@@ -20,11 +20,11 @@ from typing import Final
 from raftcache.errors import MemoryShort, NotCached, NotLeader, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
-from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
+from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.reservations import SMALL_CALL_BYTES

@@ -8,7 +8,6 @@ about connections.
 - `batch`: which calls commit together.
 - `commit_builder`: turns their changes into a commit, in parts if it is large.
 - `running_call`: the progress of one leader call through its commands.
-- `cold_calls`: how a command pauses, or waits for the disk.
 - `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `command_table`: the definition of a command, and the lookup by name.
 - `syntax`: declares and parses the arguments of a command.
@@ -18,5 +17,6 @@ about connections.
 - `leader_call`: a leader call and its result.
 - `leader_codec`: their encoding.
 - `limits`: the limits on the memory and work of a call.
-- `pacing`: splits long work into steps, so that the event loop stays responsive.
+- `pausing`: lets a command stop anywhere, and go on in a later turn.
+- `pacing`: runs the long work outside leader calls in steps, so that the event loop stays responsive.
 """

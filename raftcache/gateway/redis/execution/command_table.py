@@ -16,12 +16,12 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.execution.cold_calls import (
+from raftcache.gateway.redis.execution.pausing import (
     AT_ONCE_MAX,
     UNPACED_ARGUMENTS_MAX,
     paced,
     run_steps,
-    start,
+    start_pausable,
 )
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
@@ -362,7 +362,7 @@ class CommandTable:
             if is_brief or command.needs is RequiredRight.EVAL:
                 reply = _run(command, view, arguments)
             else:
-                reply = start(partial(_run_with_pauses, command, view, arguments))
+                reply = start_pausable(partial(_run_with_pauses, command, view, arguments))
             # Compiled generators have no common class.
             return SteppedReply(cast(Steps, reply)) if hasattr(reply, "__next__") else reply
         except CommandError as error:

@@ -21,7 +21,7 @@ Rules of this file:
 - A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
   iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
 - A call that outgrows its `Reservation` gives its memory back, and begins again when it is granted twice as much.
-- A call that waits for the disk or for memory may be overtaken (`cold_calls`). A connection has one call per slot in flight.
+- A call that waits for the disk or for memory may be overtaken (`running_call`). A connection has one call per slot in flight.
 - A call's deadline bounds its wait for its first run. After that it times out only if the disk or the log stands still.
 - A retry waits for the attempt that is still running, and gets its response if the log holds that. Otherwise it runs too,
   because a third attempt may have committed.
@@ -53,11 +53,11 @@ from raftcache.fair_queue import FairQueue
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, pause
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
-from raftcache.gateway.redis.execution.running_call import Fetch, RunningCall
+from raftcache.gateway.redis.execution.pausing import pause
+from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, Fetch, RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId

@@ -8,8 +8,8 @@ user up, because its copy of the users and roles may be older or newer.
 from typing import Any, Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.protocol.rpcs import KEY_RIGHTS
 
 KEYSPACE_PREFIX: Final = b"__key"

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcache.errors import BatchTooLarge, MemoryShort, OutcomeUnknown
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX, pause
+from raftcache.gateway.redis.execution.pausing import AT_ONCE_MAX, pause
 from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
 from raftcache.gateway.reservations import Reservation
 

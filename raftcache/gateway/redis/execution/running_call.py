@@ -1,4 +1,10 @@
-"""The progress of one leader call through its commands."""
+"""The progress of one leader call through its commands.
+
+A call that needs a cold page leaves its batch, and begins again once the page is loaded, so that the slot's other calls
+go on. That takes quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are
+*suspended* where the page is missing. The call then has a batch of its own, and holds up its slot only after a conflict
+or under WATCH.
+"""
 
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -7,7 +13,6 @@ from typing import Final
 
 from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
@@ -19,6 +24,8 @@ from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.time_budget import TimeBudget
 
+RESTARTS_MAX: Final = 6
+"""How often a call begins again. A command on one element of a large collection needs fewer pages in a row."""
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
 

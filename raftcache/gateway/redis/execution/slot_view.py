@@ -192,7 +192,7 @@ class SlotView:
         self.wait_hint: list[bytes] = []
         """See `LeaderResult.wait_hint`."""
         self.may_suspend = False
-        """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`cold_calls`)."""
+        """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
         self.is_suspended = False
         """Whether the running command waits for the disk, so that its next step would achieve nothing."""
         self._batch = batch

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.execution.cold_calls import pause
+from raftcache.gateway.redis.execution.pausing import pause
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, text
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 

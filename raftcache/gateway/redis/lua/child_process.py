@@ -14,8 +14,8 @@ from io import BytesIO, FileIO
 from pathlib import Path
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX
 from raftcache.gateway.redis.execution.limits import check_call_bytes
+from raftcache.gateway.redis.execution.pausing import AT_ONCE_MAX
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES
 

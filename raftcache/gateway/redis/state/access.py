@@ -20,9 +20,9 @@ from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.protocol.patterns import literal_prefix
 from raftcache.gateway.redis.protocol.replies import CommandError, text
 from raftcache.gateway.redis.state.client_socket import ClientSocket

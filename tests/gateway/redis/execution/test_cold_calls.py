@@ -7,7 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.gateway.redis.execution.cold_calls import RESTARTS_MAX, _CommandStack
+from raftcache.gateway.redis.execution.pausing import _CommandStack
+from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
 from raftcache.statemachine.model.collection_records import GARBAGE
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, Words, script
 from tests.framework.nodes.replica_state import cold_pages, make_cold

@@ -4,7 +4,7 @@ import math
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_decimal
-from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, counted_keys, one, parse_integer, several
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError

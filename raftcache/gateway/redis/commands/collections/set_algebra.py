@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES, CostMeter
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.statemachine.collections.field_map import FieldMap
 
 MEMBER_OVERHEAD_BYTES: Final = 80

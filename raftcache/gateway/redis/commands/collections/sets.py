@@ -23,9 +23,9 @@ from raftcache.gateway.redis.commands.collections.unordered import (
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,

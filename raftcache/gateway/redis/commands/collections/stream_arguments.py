@@ -7,7 +7,7 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import ValueTooLarge
 from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
-from raftcache.gateway.redis.execution.cold_calls import paced
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID

@@ -17,8 +17,8 @@ from raftcache.gateway.redis.commands.collections.stream_arguments import (
     shifted_id,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import AT_ONCE_MAX, paced
 from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Wait
+from raftcache.gateway.redis.execution.pausing import AT_ONCE_MAX, paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     KEY,

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from raftcache.gateway.redis.commands.collections.arguments import parse_negatable
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
-from raftcache.gateway.redis.execution.cold_calls import paced, run_steps
 from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
+from raftcache.gateway.redis.execution.pausing import paced, run_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern

@@ -17,9 +17,9 @@ from raftcache.gateway.redis.commands.collections.set_algebra import paced_lengt
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.cold_calls import paced
 from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReader, counted_keys, fixed, parse_keyword
 from raftcache.gateway.redis.protocol.replies import CommandError

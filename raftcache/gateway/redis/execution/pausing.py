@@ -1,11 +1,7 @@
-"""Runs a command on a stack of its own, so that it can stop anywhere and go on in a later turn.
+"""Runs a command on a stack of its own (a greenlet), so that it can `pause` anywhere and go on in a later turn.
 
-A command that may take long runs so, and *pauses* now and then: in its `CostMeter`, and in loops over `paced`.
-
-So does a command that keeps waiting for the disk. At first its call leaves its batch, and begins again once the page is
-loaded, so that the slot's other calls go on. That takes quadratic time if each run finds just one more page. So after
-`RESTARTS_MAX` runs its commands are *suspended* where the page is missing. The call then has a batch of its own, and
-holds up its slot only after a conflict or under WATCH.
+A long command pauses in its `CostMeter`, and in loops over `paced`. So does one that keeps waiting for the disk
+(`running_call`). To its caller a paused command is a generator, like the work that `pacing` runs.
 """
 
 import threading
@@ -16,8 +12,6 @@ from typing import Any, Final
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
-RESTARTS_MAX: Final = 6
-"""How often a call begins again. A command on one element of a large collection needs fewer pages in a row."""
 AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 UNPACED_ARGUMENTS_MAX: Final = 4
@@ -27,7 +21,7 @@ PACED_BYTES: Final = 64 << 10
 
 
 class _CommandStack(greenlet):  # type: ignore[misc]
-    """The stack of a command that may be suspended."""
+    """The stack of a command that may pause."""
 
 
 _idle = threading.local()
@@ -41,7 +35,7 @@ def _serve(box: list[Any]) -> None:
         getcurrent().parent.switch()
 
 
-def start(run: Callable[[], Any]) -> object:
+def start_pausable(run: Callable[[], Any]) -> object:
     """Calls `run` and returns its result. If `run` calls `pause`, it returns a generator that does the rest."""
     stack = _idle.__dict__.pop("stack", None)
     if stack is None:
@@ -64,14 +58,14 @@ def _later_steps(stack: _CommandStack) -> Generator[None, None, object]:
     return stack.box.pop()
 
 
-def suspendable(run: Callable[[], Any]) -> Generator[None, None, object]:
+def pausable_steps(run: Callable[[], Any]) -> Generator[None, None, object]:
     """Calls `run` and returns its result. Yields whenever `run` calls `pause`."""
-    result = start(run)
+    result = start_pausable(run)
     return (yield from result) if isinstance(result, GeneratorType) else result
 
 
 def pause() -> bool:
-    """Stops the running command until its next step. Returns False at once unless `start` has called it."""
+    """Stops the running command until its next step. Returns False at once outside `start_pausable`."""
     stack = getcurrent()
     if not isinstance(stack, _CommandStack) or stack.parent is None:
         return False
