@@ -100,8 +100,8 @@ class _ScriptBridge:
         self._writes = writes
         self._outcome: EncodedReply | RaftCacheError | None = None
         """The refusal, or the error of a posted call, that has ended the script. Whatever it does later is ignored."""
-        self._steps: Steps | None = None
-        """The generator of a long command that the script has called and that has paused, or None."""
+        self._steps: SteppedReply | None = None
+        """The long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
         """Passes the script's `outcome` to `done`, unless the script has ended earlier."""
@@ -124,7 +124,7 @@ class _ScriptBridge:
             return [self._name]
         try:
             if kind == b"sha1":
-                digest = self._step(self._steps or _sha1_in_steps(request[1], self._view.meter))
+                digest = self._step(self._steps or SteppedReply(_sha1_in_steps(request[1], self._view.meter)))
                 return [digest] if isinstance(digest, bytes) else None
             protocol = 3 if request[1] == b"3" else 2
             reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
@@ -164,19 +164,14 @@ class _ScriptBridge:
             reply = self._table.run(self._view, arguments)
         except CommandError as error:
             return error
-        return self._step(reply.steps) if isinstance(reply, SteppedReply) else reply
+        return self._step(reply) if isinstance(reply, SteppedReply) else reply
 
-    def _step(self, steps: Steps) -> object:
-        """Runs one step of a long command. Returns its reply or `CommandError`, or sets `_steps` if it has paused."""
+    def _step(self, steps: SteppedReply) -> object:
+        """Runs one step of a long command, and keeps it in `_steps` if it pauses again."""
         self._steps = None
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value
-        except CommandError as error:
-            return error
-        self._steps = steps
-        return None
+        reply = steps.step()
+        self._steps = steps if reply is steps else None
+        return reply
 
     def _check(self, arguments: list[bytes]) -> None:
         """Checks that the script may call this command on these keys.

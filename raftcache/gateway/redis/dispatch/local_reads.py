@@ -26,7 +26,7 @@ from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
-from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.gateway.redis.protocol.replies import encode
 from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Consistency, Reply, Request
@@ -201,17 +201,11 @@ class LocalReads:
             raise _NeedsExecutor
         reply = self._table.run(view, commands[position])
         if isinstance(reply, SteppedReply):
-            steps = reply.steps
-            try:
-                for _ in range(STEPS_MAX):
-                    next(steps)
-                    if self._budget.spent():
-                        break
-                raise _NeedsExecutor
-            except StopIteration as end:
-                reply = end.value
-            except CommandError as error:
-                reply = error
+            paused, count = reply, 1
+            while (reply := paused.step()) is paused:
+                if count == STEPS_MAX or self._budget.spent():
+                    raise _NeedsExecutor
+                count += 1
         data = view.meter.encode(reply, view.protocol, kept=True)
         self._budget.charge(len(data))
         return data

@@ -134,12 +134,19 @@ class DeferredReply:
 
 @dataclass(slots=True)
 class SteppedReply:
-    """The return value of `CommandTable.run` for a command that has paused. The caller must run the generator
-    `steps`, which yields about every millisecond. The generator returns the reply or raises `CommandError`. No
-    other command of the batch runs meanwhile.
-    """
+    """What `CommandTable.run` returns for a command that has paused. No other command of its batch runs until it ends."""
 
     steps: Steps
+
+    def step(self) -> object:
+        """Runs the command for about a millisecond. Returns its reply or `CommandError`, or `self` if it pauses again."""
+        try:
+            next(self.steps)
+        except StopIteration as end:
+            return end.value
+        except CommandError as error:
+            return error
+        return self
 
 
 @dataclass(slots=True)

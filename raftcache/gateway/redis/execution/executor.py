@@ -53,13 +53,12 @@ from raftcache.fair_queue import FairQueue
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
+from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.pausing import pause
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, Fetch, RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
-from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
@@ -400,7 +399,7 @@ class CallExecutor:
                     reply.start(partial(self._on_deferred_reply, batch, run))
                     return False
                 if isinstance(reply, SteppedReply):
-                    run.steps = reply.steps
+                    run.steps = reply
                 else:
                     run.add_reply(reply)
             if run.steps is not None and not self._run_steps(run, view, run.steps):
@@ -418,19 +417,11 @@ class CallExecutor:
         self._turn_bytes += len(run.response)
         return True
 
-    def _run_steps(self, run: RunningCall, view: SlotView, steps: Steps) -> bool:
+    def _run_steps(self, run: RunningCall, view: SlotView, steps: SteppedReply) -> bool:
         """Continues a long command until it ends, is suspended or has spent the turn. Returns whether it has ended."""
-        reply: object
-        try:
-            next(steps)
-            while not (view.is_suspended or self._budget.spent()):
-                next(steps)
-        except StopIteration as end:
-            reply = end.value
-        except CommandError as error:
-            reply = error
-        else:
-            return False
+        while (reply := steps.step()) is steps:
+            if view.is_suspended or self._budget.spent():
+                return False
         run.steps = None
         run.add_reply(reply)
         return True

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply, Steps
+from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter
@@ -58,8 +58,8 @@ class RunningCall:
         """The view on which the commands are running, or None before and after a run."""
         self.replies: list[bytes] = []
         """The encoded replies of the commands that have run on `view`."""
-        self.steps: Steps | None = None
-        """The generator of a long command that has paused, or None."""
+        self.steps: SteppedReply | None = None
+        """The long command that has paused, or None."""
         self.failure: RaftCacheError | None = None
         """The error of a command that finished asynchronously, or None. It fails the whole call."""
         self.response = b""
@@ -131,7 +131,7 @@ class RunningCall:
                     view = SlotView(BatchView(reader, [call]), call, meter, self._gateway.limits)
                     reply = table.run(view, call.commands[position])
                     if isinstance(reply, SteppedReply):
-                        next(reply.steps, None)
+                        reply.step()
             except NotCached:
                 missing.append(position)
             except (CommandError, RaftCacheError):
