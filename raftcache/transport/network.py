@@ -251,14 +251,6 @@ class PeerNetwork:
             if link.bootstrap_only:
                 link.abort("this node has joined a cluster")
 
-    def forget(self, node: NodeId) -> None:
-        """Closes the link to a node that was removed from the cluster, and frees its queues and counters."""
-        link = self._links.pop(node, None)
-        if link is not None:
-            link.close("the node was removed")
-            link.abort("the node was removed")
-            self._local.traffic.pop(node, None)
-
     def reload_tls(self, tls: PeerTls) -> None:
         """Uses these certificates for new connections. Open connections are not affected."""
         self._listener.reload_tls(tls)

@@ -369,16 +369,6 @@ async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch:
             await one.ask(2, b"x")
 
 
-async def test_forgotten_node_frees_its_link() -> None:
-    """`forget` closes the link to a node and drops its status."""
-    async with rig() as net:
-        one, two = await net.pair()
-        one.network.forget(TWO)
-        await one.until(lambda: one.heard("disconnected", 2) == 1)
-        assert one.network.status() == []
-        assert two.network.status() == []
-
-
 def test_settings_that_cannot_work_are_a_bug() -> None:
     """An idle timeout shorter than two ping intervals fails an assertion."""
     with pytest.raises(AssertionError, match="two lost pings"):

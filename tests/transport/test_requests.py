@@ -130,7 +130,8 @@ async def test_request_that_left_before_a_cut_is_indefinite() -> None:
         await until_blocked(one)
         one.network.request(TWO, ECHO_RPC, b"waits", results.append, soon_ns())
         one.network.flush()
-        one.network.forget(TWO)
+        one.network._links[TWO].close("the test has ended the link")
+        one.network._links[TWO].abort("the test has ended the link")
         await one.until(lambda: len(results) == 2)
         by_definite = {result.definite: type(result) for result in results if isinstance(result, RaftCacheError)}
         assert by_definite == {False: OutcomeUnknown, True: Unavailable}

@@ -414,11 +414,6 @@ class Wal:
             save_commit_hints(self._disk, self._directory, self._tail.cluster, hints)
             self._commit_hints = hints
 
-    def set_cluster(self, cluster: ClusterId) -> None:
-        """Sets the cluster id that later segments and hard-state files carry, after the node has joined a cluster."""
-        assert self._tail.cluster in (0, cluster), f"the log belongs to cluster {self._tail.cluster}, not {cluster}"
-        self._tail.cluster = self._hard_state.cluster = cluster
-
     def close(self) -> None:
         """Syncs the WAL, records a clean shutdown, and closes its files. No method may be called afterwards."""
         self.mark_synced()

@@ -500,11 +500,9 @@ def test_a_gap_in_the_log_is_refused() -> None:
 
 
 def test_the_cluster_may_become_known_later() -> None:
-    """A log that began without a cluster goes on under one, and is refused under another afterwards."""
+    """A log that began without a cluster goes on under one."""
     machine = simulated_machine()
-    wal = machine.open(cluster=ClusterId(0))
-    wal.set_cluster(ClusterId(11))
-    wal.close()
+    machine.open(cluster=ClusterId(0)).close()
     machine.open(cluster=ClusterId(11)).close()
 
 

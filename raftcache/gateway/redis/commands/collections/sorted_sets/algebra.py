@@ -82,9 +82,8 @@ class _WeightedSet:
 class _SortedSetCombination:
     """One run of ZUNION, ZINTER, ZDIFF or a variant: its inputs, its options, and the memory that it holds."""
 
-    def __init__(self, view: SlotView, name: str, operator: _SetOperator) -> None:
+    def __init__(self, view: SlotView, operator: _SetOperator) -> None:
         self._view = view
-        self._name = name
         self._operator = operator
         self._inputs: list[_WeightedSet] = []
         self._aggregate = _AGGREGATES[b"SUM"]
@@ -225,7 +224,7 @@ class _SortedSetCombination:
 
 def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> object:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
-    combination = _SortedSetCombination(view, options.name, operator)
+    combination = _SortedSetCombination(view, operator)
     combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
     return reply_of_members(view, combination.in_order(), with_scores=combination.with_scores)
 
@@ -234,7 +233,7 @@ def _combine_and_store(
     view: SlotView, destination: bytes, keys: list[bytes], options: ArgumentReader, operator: _SetOperator
 ) -> object:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
-    combination = _SortedSetCombination(view, options.name, operator)
+    combination = _SortedSetCombination(view, operator)
     combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE"))
     # Adding the members in order fills the pages of the second tree completely.
     return store_members(view, destination, combination.in_order(), options.name.encode())
@@ -242,7 +241,7 @@ def _combine_and_store(
 
 def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> object:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
-    combination = _SortedSetCombination(view, options.name, _SetOperator.INTER)
+    combination = _SortedSetCombination(view, _SetOperator.INTER)
     combination.parse(keys, options, (b"LIMIT",))
     if combination.limit:
         return combination.count_up_to_limit()
