@@ -30,6 +30,7 @@ from raftcache.gateway.routes import Routes
 from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.shares import NO_OWNER, Resource, Share
+from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
     Failure,
@@ -272,18 +273,14 @@ class Gateway:
         takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge
-            setting, bytes_max, advice = (
-                "value_bytes_max",
-                self.limits.value_bytes_max,
-                "split or compress the value",
-            )
+            setting, bytes_max, advice = "value_bytes_max", self.limits.value_bytes_max, "split or compress the value"
         elif "key" in takes:
             error = KeyTooLong
             setting, bytes_max, advice = "key_bytes_max", self.limits.key_bytes_max, "use a shorter key"
         limit = "limits.value_bytes_max" if error is ValueTooLarge else "the server"
         return error(
             f"the request has {size} bytes or more; {limit} allows {bytes_max}: {advice}",
-            metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
+            metadata=limit_metadata(setting, bytes_max, size),
         )
 
     def refuse_unread(self, login: Login, method: str, size: int) -> InvalidRequest:
@@ -298,11 +295,7 @@ class Gateway:
         if count > operations_max:
             raise BatchTooLarge(
                 f"the batch has {count} operations; the server allows {operations_max}: split it",
-                metadata={
-                    "setting": "limits.batch_operations_max",
-                    "limit": str(operations_max),
-                    "actual": str(count),
-                },
+                metadata=limit_metadata("batch_operations_max", operations_max, count),
             )
 
 

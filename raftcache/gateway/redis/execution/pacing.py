@@ -55,7 +55,7 @@ class Pacer:
 
     def start(self, steps: Steps) -> None:
         """Runs `steps` to its end, and discards its result or error."""
-        self.run(steps, _ignore)
+        self.run(steps, lambda _: None)
 
     def deferred_reply(self, steps: Steps) -> DeferredReply:
         """Returns a deferred reply that, once started, runs the generator `steps` and replies with its return value."""
@@ -91,7 +91,3 @@ def run_at_once(steps: Steps) -> None:
     """Runs a generator to its end without a time budget. Use it only where the number of steps is known to be small."""
     for _ in steps:
         pass
-
-
-def _ignore(result: object) -> None:
-    pass
