@@ -1251,13 +1251,13 @@ def posted_error_ignored(patch: Patches) -> None:
 
 @_bug("a leader runs the rest of a call whose script it has lost", "Redis: NOSCRIPT inside MULTI", "tests")
 def lost_script_fails_alone(patch: Patches) -> None:
-    def has_commands(self: CallTransfer, sender: NodeId, call: LeaderCall) -> bool:
+    def maybe_complete(self: CallTransfer, sender: NodeId, call: LeaderCall) -> bool:
         if not original(self, sender, call):
             for arguments in call.commands:
                 arguments[0] = b"EVALSHA" if arguments[0].startswith(b"#") else arguments[0]
         return bool(call.commands)
 
-    original = patch.set(CallTransfer, "has_commands", has_commands)
+    original = patch.set(CallTransfer, "maybe_complete", maybe_complete)
 
 
 @_bug("a commit does not check the conditions in its parts", "a lost update", "hash")

@@ -99,7 +99,7 @@ class RedisServer:
             *scan.COMMANDS,
             *transactions.COMMANDS,
             *ScriptCommands(
-                env, self.dispatcher.calls.scripts, self._interpreter, self._speculator, self.table
+                env, self.dispatcher.transfer.scripts, self._interpreter, self._speculator, self.table
             ).commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
@@ -162,8 +162,8 @@ class RedisServer:
 
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
-        calls = self.dispatcher.calls
-        fetch = None if calls.has_commands(from_node, call) else partial(calls.fetch, from_node, call)
+        transfer = self.dispatcher.transfer
+        fetch = None if transfer.maybe_complete(from_node, call) else partial(transfer.fetch, from_node, call)
         if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
             replica.count_sent(from_node, len(call.commands) or 1)
         self._executor.start(call, done, fetch=fetch)

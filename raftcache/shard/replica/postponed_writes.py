@@ -55,7 +55,7 @@ class PostponedWrites:
         self._timers = timers
         self._latches: dict[Latch, Request] = {}
         """The latches in force, each with the write that has acquired it."""
-        self._shares: dict[int, _UnappliedWrites] = {}
+        self._unapplied: dict[int, _UnappliedWrites] = {}
         self._last_namespace = NO_NAMESPACE
         self._shared_until_tick = 0
         self._full: set[int] = set()
@@ -76,20 +76,20 @@ class PostponedWrites:
             latch.is_released = latch.is_released or latch in self._latches
             self._latches[latch] = write
         if self._timers.now >= self._shared_until_tick:
-            if self._shares and not self._full:
-                self._shares.clear()
+            if self._unapplied and not self._full:
+                self._unapplied.clear()
         elif namespace != NO_NAMESPACE:
-            share = self._shares.get(namespace)
+            share = self._unapplied.get(namespace)
             if share is None:
-                share = self._shares[namespace] = _UnappliedWrites()
+                share = self._unapplied[namespace] = _UnappliedWrites()
             share.add(write)
 
     def maybe_add(self, write: Request) -> bool:
         """Takes the first write of the queue if it has to wait, and returns whether it did."""
         namespace = write.written_namespace
-        if not (self._latches or self._shares) or namespace == NO_NAMESPACE or write.latch in self._latches:
+        if not (self._latches or self._unapplied) or namespace == NO_NAMESPACE or write.latch in self._latches:
             return False
-        share = self._shares.get(namespace)
+        share = self._unapplied.get(namespace)
         if share is not None and (namespace in self._full or share.is_full()):
             self._full.add(namespace)
         elif not (self._latches and self._is_latched(write)):
@@ -121,7 +121,7 @@ class PostponedWrites:
         """Returns whether a latch was released or a share has room, so that `take_all` must be called."""
         if self._latches and any(latch.is_released for latch in self._latches):
             return True
-        return bool(self._full) and not all(self._shares[namespace].is_full() for namespace in self._full)
+        return bool(self._full) and not all(self._unapplied[namespace].is_full() for namespace in self._full)
 
     def take_all(self) -> list[Request]:
         """Removes and returns the writes, which must go back to the front of the queue."""
@@ -131,4 +131,4 @@ class PostponedWrites:
 
     def forget_proposals(self) -> None:
         """Empties the shares, because the proposals of an earlier term may never be applied."""
-        self._shares = {namespace: _UnappliedWrites() for namespace in self._full}
+        self._unapplied = {namespace: _UnappliedWrites() for namespace in self._full}

@@ -103,7 +103,7 @@ class CallTransfer:
 
     # --- At the leader ------------------------------------------------------------------------------------------------
 
-    def has_commands(self, sender: NodeId, call: LeaderCall) -> bool:
+    def maybe_complete(self, sender: NodeId, call: LeaderCall) -> bool:
         """Completes the commands of an arriving call if that needs no `fetch`, and returns whether it did."""
         if not call.transfer:
             return True

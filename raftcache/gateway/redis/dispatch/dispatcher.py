@@ -89,7 +89,7 @@ class Dispatcher(SenderContext):
         super().__init__(services, Tracker(services, table))
         self.local_reads: LocalReads = LocalReads(self, table, executor)
         env = services.env
-        self.calls: CallTransfer = CallTransfer(env)
+        self.transfer: CallTransfer = CallTransfer(env)
         self._gateway = env.gateway
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
         self._now_ns = 0
@@ -269,7 +269,7 @@ class Dispatcher(SenderContext):
         try:
             if call.stamp is not None and self.env.node.require_engine().registry.is_gone(shard):
                 raise SessionExpired(f"shard {shard} was split, and has been removed with its sessions")
-            self.calls.send(call, self._now_ns, partial(self._on_call_response, attempt))
+            self.transfer.send(call, self._now_ns, partial(self._on_call_response, attempt))
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 

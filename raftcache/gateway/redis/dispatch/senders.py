@@ -240,7 +240,7 @@ class LeaderCallSender(Sender):
             self._watch_versions,
             request.commands,
             hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
-            client.access.script_user,
+            client.access.call_user,
             client.access.script_rights,
             size=request.memory(),
             deadline_ns=deadline_ns,

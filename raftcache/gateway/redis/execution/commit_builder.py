@@ -24,7 +24,7 @@ from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTE
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import PAGE_OVERHEAD_BYTES, version_tag_of
 
-FIRST_PART_BYTES: Final = 4 << 20
+WHOLE_COMMIT_BYTES_MAX: Final = 4 << 20
 """A commit of up to this size has no parts."""
 PAGES_AT_ONCE: Final = 32
 """The most pages that are encoded without a pause, which takes about a millisecond."""
@@ -94,7 +94,7 @@ class CommitBuilder:
         fits into one entry gets no parts, because they take a round trip each.
         """
         limits = self._limits
-        bytes_max = min(FIRST_PART_BYTES, limits.transaction_bytes_max)
+        bytes_max = min(WHOLE_COMMIT_BYTES_MAX, limits.transaction_bytes_max)
         if self._commit.part_count:
             bytes_max = min(bytes_max, limits.step_bytes)
         is_full = self._records >= limits.step_records or (self._records > 0 and self._size + size > bytes_max)

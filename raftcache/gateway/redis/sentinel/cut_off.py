@@ -46,12 +46,12 @@ class CutOffMonitor:
             self._cut_off_since_ns, self.is_left_behind = 0, False
             return
         since_ns = self._cut_off_since_ns = self._cut_off_since_ns or now_ns
-        patience_ms = GRACE_MS + env.settings.deadline_ms
+        timeout_ms = GRACE_MS + env.settings.deadline_ms
         others_may_go_on = engine.registry.may_others_have_quorum()
-        self.is_left_behind = others_may_go_on or now_ns - since_ns > patience_ms * NS_PER_MS
+        self.is_left_behind = others_may_go_on or now_ns - since_ns > timeout_ms * NS_PER_MS
         for connection in [each.connection for each in self._connected.values() if each.mode != "sentinel"]:
             can_move = others_may_go_on and host_of(connection.address) in self._sentinel_hosts
             waited_ns = now_ns - max(since_ns, connection.opened_ns)
-            if waited_ns > (GRACE_MS if can_move else patience_ms) * NS_PER_MS:
+            if waited_ns > (GRACE_MS if can_move else timeout_ms) * NS_PER_MS:
                 env.limiter.on_refused(connection.address, "", "this node is cut off from the others: use another node")
                 connection.abort()

@@ -62,7 +62,7 @@ class ClientAccess:
         """The client's encoded `KeyRights`, which go to the leader with a script or a key-listing command. They are
         updated whenever such a command is accepted, and are empty until then.
         """
-        self.script_user: int = 0
+        self.call_user: int = 0
         """The id of the client's user at the time when its last script or command on keys was accepted."""
         self._env = env
         self._authorizer: Authorizer = env.gateway.authorizer
@@ -226,12 +226,12 @@ class ClientAccess:
         command = call.command
         needs = command.needs
         if self._unchecked:
-            self.script_user = self.permissions.user_id
+            self.call_user = self.permissions.user_id
             if needs is RequiredRight.EVAL or command.lists_keys:
                 self.script_rights, self._encoded_rights = UNCHECKED, None
         elif needs is RequiredRight.KEYS:
             self._require_keys(call, namespace)
-            self.script_user = self.permissions.user_id
+            self.call_user = self.permissions.user_id
         elif needs is RequiredRight.PUBLISH:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
                 raise self.deny(command.method, _ON_CHANNELS, forbidden)
@@ -248,7 +248,7 @@ class ClientAccess:
             rights = self._rights_in(namespace)
             if rights is not self._encoded_rights:
                 self.script_rights, self._encoded_rights = rights.encode(), rights
-            self.script_user = self.permissions.user_id
+            self.call_user = self.permissions.user_id
 
     def require_again(self, call: CommandCall, namespace: str) -> None:
         """Checks that the client still has the rights for `call`, which was admitted earlier. If access control was

@@ -31,7 +31,7 @@ def sources_sent(servers: RedisServers) -> list[int]:
 
 
 def evict(servers: RedisServers) -> None:
-    servers.by_node[servers.nodes.lead()].dispatcher.calls.scripts.flush(0)
+    servers.by_node[servers.nodes.lead()].dispatcher.transfer.scripts.flush(0)
 
 
 def test_each_leader_gets_a_source_once() -> None:
