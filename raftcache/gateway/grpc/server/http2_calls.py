@@ -479,7 +479,7 @@ class StreamCall(Http2Call):
             authorizer.when_ready(self.login, self._on_password_checked)
 
     def _on_password_checked(self) -> None:
-        """If too many checks were waiting, the handler gets `Overloaded` from the authorizer."""
+        """Reads on. If the check was refused for overload, the handler learns that from the authorizer."""
         self._deferred = False
         if not self.finished and self._handler is not None:
             self._read_supervised(self._handler)

@@ -76,7 +76,7 @@ class StringParts:
         return self._plain[lo:hi] if self._bitmap is None else self._bitmap.read(lo, hi)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Is `Bitmap.write`. Raises: `InvalidRequest` if the string would exceed the limit."""
+        """Writes `data` at `offset`, and fills a gap with zeros. Raises: `InvalidRequest` beyond the size limit."""
         view, plain, end = self._view, self._plain, offset + len(data)
         _check_length(view.limits, end)
         view.meter.count_scan(len(data) + CHUNK_BYTES_MAX)

@@ -225,7 +225,7 @@ class RedisClient(ClientState):
         return calls.held >= calls.allowance(self.env.limiter.limits.in_flight_requests_max) // divisor
 
     def check_load(self) -> None:
-        """Raises `Overloaded` if the client's user has more than its share of the calls, or holds much of their memory when that has run out."""
+        """Raises `Overloaded` if the user exceeds its share of the calls, or holds much of their exhausted memory."""
         gateway, user = self.env.gateway, self.connection.user
         if (overloaded := self.env.limiter.call_refusal(user, calls=0)) is not None:
             raise overloaded

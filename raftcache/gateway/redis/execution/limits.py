@@ -19,6 +19,7 @@ from raftcache.gateway.reservations import Reservation
 WORK_UNIT_BYTES: Final = 8 << 10
 """The bytes of values whose processing counts as 1 in `limits.redis_call_work_max`, and takes about 10 us."""
 PAUSE_BYTES: Final = 32 * WORK_UNIT_BYTES
+"""The work between two pauses of a command: about 0.3 ms."""
 ELEMENT_WORK_BYTES: Final = 512
 """The work of handling one element in memory, such as sorting or encoding it, in bytes of values."""
 KEY_BYTES: Final = 256
@@ -80,7 +81,7 @@ class CostMeter:
         self.pace(size)
 
     def pace(self, size: int) -> None:
-        """Is `count_scan` for work that no limit counts."""
+        """Pauses after every `PAUSE_BYTES` of work. Unlike `count_scan`, it counts against no limit."""
         self._unpaused_bytes += size
         if self._unpaused_bytes >= PAUSE_BYTES:
             self._unpaused_bytes = 0

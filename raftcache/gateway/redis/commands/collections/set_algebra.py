@@ -23,6 +23,7 @@ LOOKUP_COST_MEMBERS: Final = 32
 """Looking up one member of a set takes as long as scanning this many members, because each lookup reads a page."""
 
 _POPPED_BYTES: Final = 8192
+"""The memory of the members that leave a block in one step."""
 
 
 def intersection(sets: list[FieldMap], meter: CostMeter, limit: int = 0) -> Iterator[list[bytes]]:
