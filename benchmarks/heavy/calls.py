@@ -126,6 +126,16 @@ def keys_del(sizes: Sizes) -> Call:
     return Call([["DEL", *keys]], _reading(keys), _in_parts(["MSET"], [(key, key) for key in keys]))
 
 
+def keys_scan_del(sizes: Sizes) -> Call:
+    """The script is the usual way to delete by pattern. The last command has to skip the tombstones."""
+    source = """local at = '0' repeat
+        local found = redis.call('SCAN', at, 'MATCH', 'key:*', 'COUNT', 1000)
+        if #found[2] > 0 then redis.call('DEL', unpack(found[2])) end
+        at = found[1]
+    until at == '0'"""
+    return Call([["EVAL", source, 0], ["KEYS", "*"]], [["DBSIZE"]], keys_del(sizes).filling)
+
+
 # --- Many arguments ---------------------------------------------------------------------------------------------------
 
 
@@ -202,10 +212,18 @@ def store_sunion_bytes(sizes: Sizes) -> Call:
     return _union(_large_elements(sizes))
 
 
-def store_zunion(sizes: Sizes) -> Call:
-    items = list(enumerate(_names(sizes.keys)))
+def _sorted_union(members: Sequence[bytes | str]) -> Call:
+    items = list(enumerate(members))
     filling = [*_in_parts(["ZADD", "even"], items[::2]), *_in_parts(["ZADD", "odd"], items[1::2])]
     return Call([["ZUNIONSTORE", "key", 2, "even", "odd"]], _ranges("ZRANGE", "key", len(items)), filling)
+
+
+def store_zunion(sizes: Sizes) -> Call:
+    return _sorted_union(_names(sizes.keys))
+
+
+def store_zunion_bytes(sizes: Sizes) -> Call:
+    return _sorted_union(_large_elements(sizes))
 
 
 def store_zrange(sizes: Sizes) -> Call:
@@ -262,10 +280,10 @@ CALLS: dict[str, Callable[[Sizes], Call]] = {
     call.__name__.replace("_", "-"): call
     for call in (
         *(value_set, value_get, value_hset, value_rpush, value_lpop, value_publish),
-        *(keys_mset, keys_multi, keys_script, keys_del),
+        *(keys_mset, keys_multi, keys_script, keys_del, keys_scan_del),
         *(arguments_rpush, arguments_sadd, arguments_hset, arguments_zadd, arguments_script),
         *(bytes_mset, bytes_multi, bytes_script, bytes_rpush),
-        *(store_sunion, store_sunion_bytes, store_zunion, store_zrange),
+        *(store_sunion, store_sunion_bytes, store_zunion, store_zunion_bytes, store_zrange),
         *(unread_del, unread_exists, unread_expire),
         *(evalsha_multi, setbit_small, setbit_large),
     )
