@@ -322,7 +322,8 @@ class CallExecutor:
                 batch.hold_call(view)
             except MemoryShort:
                 size = 2 * run.meter.held_bytes
-                if not batch.holds_slot:
+                # A latch is given up, because a call that waits for it may hold the memory.
+                if not batch.holds_slot and batch.latch is None:
                     batch.discard_run()
                     self._wait_for_memory(run, size, partial(self._make_due, batch))
                     return
@@ -526,7 +527,9 @@ class CallExecutor:
         """
         batch.discard_run()
         if len(self._batches_of_slot(batch)) == 1:
-            batch.earlier, batch.busy_keys = [], None
+            batch.earlier = []
+            if batch.holds_slot:  # Batches that still run know a latched read by its keys.
+                batch.busy_keys = None
             return True
         for run in reversed(batch.unfinished):
             run.forbids_overlap = True

@@ -9,7 +9,16 @@ from raftcache.shard.replica.postponed_writes import SHARE_BYTES
 from raftcache.shard.request import CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Operation, OptimisticCommit, Put
-from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, SlowScripts, Wire, script
+from tests.framework.gateway.redis_servers import (
+    COUNT,
+    LIMITS,
+    LONG_DEADLINE,
+    RedisServers,
+    SlowScripts,
+    Wire,
+    Words,
+    script,
+)
 from tests.simulation.zoo import broken
 
 PAUSING = replace(LONG_DEADLINE, turn_us=0)
@@ -45,6 +54,28 @@ def replies_at_once(wire: Wire, command: str) -> list[object]:
     wire.servers.nodes.run()
     replies, wire._replies = wire._replies, []
     return replies
+
+
+def pause_read(servers: RedisServers, *, is_latched: bool) -> CallBatch:
+    """Runs the only node until a call has looked at some keys, or has begun under a latch. Takes its turn away."""
+    node = servers.nodes[1]
+    executor = servers.by_node[node]._executor
+    while not any(
+        batch.view and is_latched == bool(batch.latch) and (is_latched or len(batch.unfinished[0].replies) > 9)
+        for batch in executor._due
+    ):
+        assert node.scheduler.step()
+    return executor._due.pop()
+
+
+def latched_read(servers: RedisServers, commands: list[str], write: Words) -> CallBatch:
+    """Returns the paused second run of a read, whose first run `write` has spoiled."""
+    reader, writer = client_of(servers, 0), client_of(servers, 0)
+    reader.send(*commands)
+    paused = pause_read(servers, is_latched=False)
+    assert b"OK" == writer.call(write)
+    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    return pause_read(servers, is_latched=True)
 
 
 @pytest.mark.slow
@@ -130,21 +161,42 @@ def test_databases_take_turns_at_the_executor() -> None:
 def test_a_long_read_holds_up_only_the_writes_of_its_keys() -> None:
     """A write has made it begin again. The next ones of its keys wait for it, so that it ends."""
     servers = RedisServers(1, kind="pinned", settings=PAUSING)
-    node = servers.nodes[1]
     reader, same, plain, other = (client_of(servers, 0) for _ in range(4))
-    executor = servers.by_node[node]._executor
-
-    def pause_read(*, is_latched: bool) -> CallBatch:
-        while not any(batch.view and is_latched == bool(batch.latch) for batch in executor._due):
-            assert node.scheduler.step()
-        return executor._due.pop()
-
+    executor = servers.by_node[servers.nodes[1]]._executor
     reader.send(*LONG_READ)
-    paused = pause_read(is_latched=False)
+    paused = pause_read(servers, is_latched=False)
     assert [1] == replies_at_once(plain, "INCR n")
     executor._make_due(paused)
-    paused = pause_read(is_latched=True)
+    paused = pause_read(servers, is_latched=True)
     assert [] == replies_at_once(same, "HINCRBY h f 1") + replies_at_once(plain, "INCR n")
     assert [1, b"OK"] == replies_at_once(other, "HSET another f 1") + replies_at_once(other, "SET k 1")
     executor._make_due(paused)
     assert ([b"1", b"0"], [1], [2]) == (reader.replies(len(LONG_READ))[-1][:2], same.replies(1), plain.replies(1))
+
+
+@pytest.mark.slow
+def test_a_read_gives_up_its_latch_to_wait_for_memory() -> None:
+    """The write that waits for the latch holds the memory."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING, limits=replace(LIMITS, in_flight_bytes_max=400_000))
+    writer, value = client_of(servers, 0), bytes(300_000)
+    paused = latched_read(servers, [*LONG_READ[:9], "GET big", *LONG_READ[9:]], [b"SET", b"big", value])
+    writer.send([b"HSET", b"h", b"g", value])
+    servers.nodes.run()
+    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    assert [1] == writer.replies(1)
+    servers.until(lambda: not servers.by_node[servers.nodes[1]].env.gateway.in_flight.total)
+
+
+@pytest.mark.slow
+def test_a_write_may_meet_the_keys_of_a_read_that_has_lost_its_latch() -> None:
+    """The write begins during the read's second run, in which a key expires."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING)
+    writer, executor = client_of(servers, 0), servers.by_node[servers.nodes[1]]._executor
+    read = latched_read(servers, LONG_READ, "SET n 1 PX 50")
+    writer.send("MULTI", *[f"INCR other{number}" for number in range(100)], "HSET h g 1", "EXEC")
+    write = pause_read(servers, is_latched=False)
+    servers.tick()
+    executor._make_due(read)
+    servers.until(lambda: read.has_ended)
+    executor._make_due(write)
+    assert [1] * 101 == writer.replies(103)[-1]
