@@ -122,7 +122,11 @@ class RecallGate:
         write, such as a flush, waits here or is about to be retried.
         """
         write = self._namespace_write
-        return write is not None and now_ns < write[1] and _affects(write[0], delegation)
+        return (
+            write is not None
+            and now_ns < write[1]
+            and write[0].includes(delegation.namespace, delegation.namespace_name)
+        )
 
     def is_cached(self, namespace: int, key: bytes) -> bool:
         """Returns whether a client of this leader or of an earlier one may answer reads of `key` from its cache."""
@@ -180,7 +184,7 @@ class RecallGate:
         """
         write = _WaitingWrite(request, written, self._clock.monotonic_ns())
         write.awaits_grace = bool(self._slots.inherited) and any(
-            not is_pinned(number) and written.kept.get(number) != share.namespace.name
+            not is_pinned(number) and written.includes(number, share.namespace.name)
             for number, share in self._machine.namespaces.shares.items()
         )
         if not self._must_wait(write, write.since_ns):
@@ -246,7 +250,9 @@ class RecallGate:
             while write.cached_keys and not copies.has_copies(written.namespace, write.cached_keys[-1]):
                 write.cached_keys.pop()
             return in_grace_period or bool(write.cached_keys)
-        affected = [each for each in copies.delegations.values() if _affects(written, each)]
+        affected = [
+            each for each in copies.delegations.values() if written.includes(each.namespace, each.namespace_name)
+        ]
         for delegation in affected:
             copies.end(delegation, "written", now_ns)
         if affected or in_grace_period:
@@ -285,7 +291,3 @@ class RecallGate:
             self._forget(write)
         self._blocked_orders.clear()
         return [write.request for write in writes]
-
-
-def _affects(written: WrittenNamespaces, delegation: Delegation) -> bool:
-    return written.kept.get(delegation.namespace) != delegation.namespace_name

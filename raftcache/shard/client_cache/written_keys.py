@@ -51,6 +51,11 @@ class WrittenNamespaces:
 
     kept: dict[int, str]
     """Maps the number of each unaffected namespace to its name. Both must match, so a renamed namespace is affected."""
+    only: int | None = None
+    """The number of the only namespace that may change, if that is known."""
+
+    def includes(self, number: int, name: str) -> bool:
+        return self.only in (None, number) and self.kept.get(number) != name
 
 
 _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
@@ -77,7 +82,7 @@ def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
         return WrittenKeys(operation.namespace, [each.key for each in branches if each.writes()])
     if isinstance(operation, OptimisticCommit) and operation.part_count:
         # Its keys are not at hand. There are no copies in pinned namespaces, where nearly all large commits are.
-        return None if is_pinned(operation.namespace) else WrittenNamespaces({})
+        return None if is_pinned(operation.namespace) else WrittenNamespaces({}, operation.namespace)
     if isinstance(operation, OptimisticCommit):
         return WrittenKeys(operation.namespace, [each.key for each in operation.changes if each.writes()])
     if isinstance(operation, Restore):

@@ -1,6 +1,7 @@
 """Redis commands, TTLs, eviction, namespaces, splits and access control, each beside a caching client."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -12,7 +13,7 @@ from raftcache.shard.client_cache.leader import copy_lifetime_ms
 from raftcache.statemachine.operations import Get, GrantLease, KeyEntry, Put, PutMany, TtlKind
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.auth import AuthBench, prefix_role
-from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers
 from tests.framework.nodes.caching_client import MISS, SteppedCachingClient
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.split_cluster import SplitCluster
@@ -54,6 +55,15 @@ def test_a_waiting_redis_write_holds_up_neither_the_puts_beside_it_nor_its_sessi
     assert {b"OK"} == set(other.pipeline(*[f"SET {number} v" for number in range(1100)]))
     assert (None, b"") == (client.read(b"k"), waiting.received)
     assert [b"OK"] == waiting.replies(1)
+
+
+@pytest.mark.slow
+def test_a_commit_with_parts_ends_only_the_copies_of_its_namespace() -> None:
+    """Its keys are not at hand. A stopped client of another namespace does not delay it."""
+    servers = RedisServers(kind="sharded", limits=replace(LIMITS, step_records=1))
+    own, foreign = (SteppedCachingClient(servers.nodes.lead(), name).hold(b"k") for name in ("redis-0", ""))
+    assert b"OK" == servers.connect().call("MSET k 1 {k}a 2 {k}b 3")
+    assert (MISS, False) == (own.read(b"k"), b"written" in b"".join(foreign.unread))
 
 
 def test_a_namespace_gets_no_new_copies_while_its_flush_waits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,10 +63,10 @@ def test_every_write_has_an_example() -> None:
     assert {kind for kind in OPERATION_BY_TAG.values() if kind.writes()} == set(map(type, EXAMPLES))
 
 
-def test_a_commit_with_parts_ends_all_copies_unless_it_is_pinned() -> None:
+def test_a_commit_with_parts_ends_the_copies_of_its_namespace_unless_that_is_pinned() -> None:
     """The keys in its parts are not at hand."""
     commits = [op.OptimisticCommit(0, [], [], [], namespace, part_count=1) for namespace in (0, PINNED + 17)]
-    assert [WrittenNamespaces({}), None] == list(map(written_by, commits))
+    assert [WrittenNamespaces({}, 0), None] == list(map(written_by, commits))
 
 
 def test_an_unknown_operation_ends_all_copies() -> None:
