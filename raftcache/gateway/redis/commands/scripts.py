@@ -19,7 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftcache.config.settings import LimitsSection
+from raftcache.clock import NS_PER_MS
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -80,6 +81,10 @@ CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """The maximum encoded size of `KeyRights` that are cached. Larger rights are decoded again for each script."""
 WORK_UNIT_ARGUMENTS: Final = 8
 """So many arguments of a `redis.call` count as a unit of work. Unlike a client's arguments, no other limit sums them."""
+SCRIPTS_CPU_LIMITS: Final = 180
+"""A call starts no script after this many times `redis.script_cpu_ms`, or the default if that is more. That is about as
+long as one script may take, and the call holds up its slot meanwhile.
+"""
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
@@ -233,6 +238,8 @@ class ScriptCommands:
         self._speculator = speculator
         self._table = table
         self._cache = cache
+        self._clock = env.gateway.clock
+        self._scripts_ms_max = SCRIPTS_CPU_LIMITS * max(env.settings.script_cpu_ms, RedisSection().script_cpu_ms)
         self._decoded_rights: dict[bytes, KeyRights] = {}
         """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
         self._loads = Broadcast(env.node, LOAD_SCRIPT, lambda request: cache.add(request[0], request[1]))
@@ -284,8 +291,14 @@ class ScriptCommands:
         If the script has already run speculatively, it verifies the transcript and returns the script's reply.
         Otherwise it returns a deferred reply that starts a speculative or an ordinary run.
 
-        Raises: `Mispredicted` if the transcript has a wrong prediction.
+        Raises: `Mispredicted` if the transcript has a wrong prediction; `InvalidRequest`.
         """
+        now_ns, ms_max = self._clock.monotonic_ns(), self._scripts_ms_max
+        view.first_script_ns = view.first_script_ns or now_ns
+        if now_ns - view.first_script_ns > ms_max * NS_PER_MS:
+            raise refusal(
+                f"ERR the scripts of the MULTI took over {ms_max} ms, and had no effect (redis.script_cpu_ms)"
+            )
         code, flags = _parse_shebang(source)
         lookahead = view.lookahead
         transcript: Transcript | None = None

@@ -183,6 +183,8 @@ class SlotView:
         """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
         """The right that the last denied command of a script has lacked, if any."""
+        self.first_script_ns = 0
+        """The monotonic time at which the first script began, or 0."""
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False

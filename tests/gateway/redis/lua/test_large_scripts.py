@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.gateway.redis.lua.child_process import PIPE_BYTES, LuaProcess
 from raftcache.gateway.redis.protocol.packing import pack
-from tests.framework.gateway.redis_servers import COUNT, LIMITS, LONG_DEADLINE, RedisServers, Wire, script
+from tests.framework.gateway.redis_servers import COUNT, LIMITS, LONG_DEADLINE, RedisServers, SlowScripts, Wire, script
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +51,19 @@ def test_an_endless_loop_of_calls_is_stopped(wire: Wire, body: str, why: str) ->
     keys = "local keys = {} for i = 1, 4000 do keys[i] = 'n' end"
     reply = wire.call(script(f"{keys} redis.call('set', 'n', 1) while true do {body} end", "n"))
     assert (True, None) == (why in reply, wire.call("GET n"))
+
+
+@pytest.mark.interpreted
+def test_the_scripts_of_a_transaction_have_a_limit_together() -> None:
+    """Each stays within its own, and thousands of them would hold their slot for hours."""
+    servers = RedisServers(1)
+    node = servers.nodes.lead()
+    wire, scripts = servers.connect(node), SlowScripts(servers)
+    wire.send("MULTI", *[script(COUNT, "n")] * 2, "EXEC")
+    servers.until(lambda: bool(scripts.runs))
+    node.clock.advance_ms(181_000)
+    scripts.finish()
+    assert (True, None) == ("redis.script_cpu_ms" in str(wire.replies(4)[-1]), wire.call("GET n"))
 
 
 def test_a_long_value_is_hashed(wire: Wire) -> None:
