@@ -47,6 +47,10 @@ class CommitBuilder:
         Raises: `BatchTooLarge` if one key, one page or the replies do not fit into a log entry.
         """
         view = self._view
+        for key in view.written:  # On a full disk, already the first part must be refused.
+            if (item := view.changed[key]) is not None and item.collection is None:
+                view.grows = True
+                break
         for key, entry in view.stored.items():
             if self._needs_part(CONDITION_OVERHEAD_BYTES + len(key)):
                 yield self._take_part()
@@ -83,7 +87,6 @@ class CommitBuilder:
         if key not in view.written:
             return Touch(key, expiry.ttl_ms, expiry.kind, namespace=view.namespace)
         if item.collection is None:
-            view.grows = True
             return Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=view.namespace)
         encoded = item.collection.encode_root()
         view.grows = view.grows or encoded.footprint > item.collection.stored_footprint

@@ -176,7 +176,7 @@ def test_the_parts_of_a_running_call_are_no_garbage() -> None:
 
 
 def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
-    """A delete of as many keys still commits."""
+    """A second attempt logs no part, and a delete of as many keys still commits."""
     servers = tiny(1)
     wire, node = servers.connect(servers.nodes.lead()), servers.nodes.lead()
     fill(wire)
@@ -186,6 +186,9 @@ def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
         leader.engine.space_guard.tick()
 
     assert interrupt(servers, wire, COUNT_ALL, is_half_logged, fill_disk).startswith("OOM")
+    wait_until_no_garbage(servers)
+    logged = machine_of(node).applied_index
+    assert (True, logged) == (wire.pipeline(*COUNT_ALL)[-1].startswith("OOM"), machine_of(node).applied_index)
     assert ([b"0"] * len(KEYS), len(KEYS)) == (wire.call([b"MGET", *KEYS]), wire.call([b"DEL", *KEYS]))
     wait_until_no_garbage(servers)
     assert 0 == machine_of(node).record_count
