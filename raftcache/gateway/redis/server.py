@@ -67,7 +67,9 @@ class RedisServer:
         self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
-        self._executor = CallExecutor(gateway, node, self.table, env.schedule, limiter.on_bug, settings)
+        self._executor = CallExecutor(
+            gateway, node, self.table, env.schedule, loop.call_later, limiter.on_bug, settings
+        )
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)

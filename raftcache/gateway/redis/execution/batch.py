@@ -97,7 +97,11 @@ class CallBatch:
         """Whether the operation last submitted for the batch is a `refusal_commit`, which only records an error."""
         self._held_bytes = 0
         self._changed_pages = 0
-        self._ends_ns = 0
+        self._begun_ns = 0
+        self._run_ns = 0
+        """How long the last run has taken until its last operation was ready, or 0."""
+        self.ahead_ns = 0
+        """How far the time of a run lies ahead of its beginning. Keys that expire by then count as absent."""
         self.operations: Iterator[Operation | None] | None = None
         """What is left of `CommitBuilder.operations`, or None unless the commit is being built."""
         self.commit_id = b""
@@ -117,8 +121,18 @@ class CallBatch:
         """Starts a run of the batch's calls. Returns a new view for them, which reads keys through `reader`."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
         view.busy_keys = [each.busy_keys for each in self.earlier if each.busy_keys]
-        self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS
+        self._held_bytes, self._changed_pages, self._begun_ns, self._run_ns = 0, 0, now_ns, 0
         return view
+
+    def time_left_ns(self, now_ns: int) -> int:
+        """Returns how long the last operation, which is ready now, must wait for the time of its run."""
+        self._run_ns = self._run_ns or now_ns - self._begun_ns
+        return self._begun_ns + self.ahead_ns - now_ns
+
+    def plan_for_expiry(self, view: BatchView, now_ns: int) -> None:
+        """Sets `ahead_ns` after a conflict. If keys keep expiring, it leaves the next run twice the time of the last."""
+        has_expired = 0 < view.ttl_ms * NS_PER_MS <= now_ns - self._begun_ns
+        self.ahead_ns = 2 * self._run_ns if has_expired else 0
 
     def check_scripts(self, view: BatchView, call: LeaderCall) -> None:
         """Raises `KeysBusy` if a script of `call` has met a busy key in another call, as it probably would again."""
@@ -143,7 +157,7 @@ class CallBatch:
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
             or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
-            or now_ns >= self._ends_ns
+            or now_ns >= self._begun_ns + BATCH_NS
         )
 
     def finish_call(self) -> None:

@@ -12,6 +12,7 @@ Rules of this file:
 - Users and namespaces take turns at the time of the event loop.
 - In a *conflict*, another write changes a key that the batch has read. The batch then takes a `Latch`, which delays
   such writes while it runs again.
+- No latch delays expiry. If a key has expired, the batch runs again as of a later time, and commits at that time.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
 - A large commit is logged in parts, one at a time, between which the shard's other writes go on.
@@ -34,6 +35,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import RedisSection
 from raftcache.errors import (
     CollectionChanged,
@@ -94,6 +96,7 @@ class CallExecutor:
         node: Node,
         table: CommandTable,
         schedule: Callable[[], None],
+        call_later: Callable[[float, Callable[[], None]], object],
         on_bug: Callable[[Exception], None],
         settings: RedisSection,
     ) -> None:
@@ -106,6 +109,7 @@ class CallExecutor:
         self._node = node
         self._table = table
         self._schedule = schedule
+        self._call_later = call_later
         self._on_bug = on_bug
         self.on_written: Callable[[ShardId, int, Iterable[bytes]], None] | None = None
         """Called after each successful commit with the shard, the namespace and the keys that got new values."""
@@ -308,9 +312,8 @@ class CallExecutor:
             return
         if view is None:
             now_ns = self._gateway.clock.monotonic_ns()
-            view = batch.begin(
-                ReplicaReader(self._node.require_engine(), batch.shard, now_ns, batch.read_index), now_ns
-            )
+            reader = ReplicaReader(self._node.require_engine(), batch.shard, now_ns + batch.ahead_ns, batch.read_index)
+            view = batch.begin(reader, now_ns)
         while batch.unfinished:
             run = batch.unfinished[0]
             try:
@@ -360,6 +363,10 @@ class CallExecutor:
             batch.operations = operations if operation is None or isinstance(operation, CommitPart) else None
             if operation is None:
                 self._make_due(batch)
+                return
+            if batch.operations is None and (early_ns := batch.time_left_ns(self._gateway.clock.monotonic_ns())) > 0:
+                batch.operations = iter([operation])
+                self._call_later(early_ns / NS_PER_SECOND, partial(self._make_due, batch))
                 return
             view.reader.check_replica()
             self._request(batch, operation)
@@ -518,6 +525,7 @@ class CallExecutor:
         if not (was_fresh or batch.is_committing):
             # The comparison has brought a read index, so the next run needs no further one.
             return self._prepare_rerun(batch)
+        batch.plan_for_expiry(view, self._gateway.clock.monotonic_ns())
         self._on_conflict(batch, set(view.stored))
         return False
 

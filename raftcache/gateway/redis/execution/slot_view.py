@@ -114,6 +114,8 @@ class BatchView:
         """
         self.stored_bytes = 0
         """The total size of the values that were read from the shard, whether they were kept or not."""
+        self.ttl_ms = 0
+        """The shortest `SlotView.ttl_ms` of the calls."""
         self.changed: dict[bytes, ViewEntry | None] = {}
         """The new state of each key that a call has changed; None stands for a deleted key."""
         self.written: dict[bytes, int] = {}
@@ -518,6 +520,7 @@ class SlotView:
         """Adds the call's reads and writes to its batch, for the later calls and the commit."""
         batch = self._batch
         batch.grows = batch.grows or self._has_added
+        batch.ttl_ms = min(batch.ttl_ms or self.ttl_ms, self.ttl_ms or batch.ttl_ms)
         if batch.stored or batch.changed:
             batch.stored.update(self._stored)
             batch.changed.update(self._changed)

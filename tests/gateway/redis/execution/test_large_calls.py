@@ -7,6 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.gateway.redis.execution.running_call import RunningCall
+from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
@@ -17,7 +20,7 @@ from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESP
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Scan, ScanResult
 from tests.framework.auth import prefix_role
-from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, Words, script
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire, Words, script
 from tests.framework.gateway.split_servers import SplitServers
 from tests.framework.nodes.cluster import SHARD, InProcessNode
 from tests.simulation.zoo import broken
@@ -222,6 +225,28 @@ def test_the_size_of_the_values_is_no_limit(command: bytes) -> None:
     assert "limits.redis_call_bytes_max" in wire.pipeline("MULTI", *[[b"STRLEN", key] for key in KEYS], "EXEC")[-1]
     assert [1] * len(KEYS) == wire.pipeline("MULTI", *[[b"EXPIRE", key, b"99"] for key in KEYS], "EXEC")[-1]
     assert len(KEYS) == wire.call([command, *KEYS])
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("command", [b"DEL", b"EXISTS"])
+def test_a_call_outruns_the_expiry_of_its_keys(command: bytes) -> None:
+    """One of them expires during each run. The reply is right for the time at which it is sent."""
+    servers = RedisServers(1, kind="pinned", settings=replace(LONG_DEADLINE, turn_us=0))
+    node = servers.nodes.lead()
+    wire, executor = servers.connect(node), servers.by_node[node]._executor
+    wire.pipeline(*[[b"SET", key, b"", b"PX", b"%d" % (400 * at)] for at, key in enumerate(KEYS, 1)])
+    start_ns, run_call = node.clock.monotonic_ns(), executor._run_call
+
+    def run_slowly(batch: CallBatch, view: BatchView, run: RunningCall) -> bool:
+        if has_ended := run_call(batch, view, run):
+            node.clock.advance_ms(500)
+            view.reader.is_snapshot = False
+        return has_ended
+
+    with patch.object(executor, "_run_call", run_slowly):
+        count = wire.call([command, *KEYS * 20]) // (20 if command == b"EXISTS" else 1)
+    assert len(KEYS) // 2 < count == len(KEYS) - (node.clock.monotonic_ns() - start_ns) // 400_000_000
 
 
 def test_a_value_that_was_left_out_is_read_when_a_command_needs_it() -> None:
