@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import MemoryShort, RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES
@@ -20,11 +20,14 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.script_cache import ScriptCache
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shares import Resource, Share
 
 SHORT_BYTES_MAX: Final = 512
 """A source of up to this size is always sent, which costs no more than looking it up."""
 NO_DEADLINE: Final = 1 << 62
 """The RPC of a call never times out. The leader enforces the call's deadline, because only it sees its progress."""
+CALLS_PER_NODE_MAX: Final = 896
+"""The most calls in flight to one node. They may wait there for minutes, and two nodes allow 1,024 RPCs of all kinds."""
 _EVALS: Final = (b"EVAL", b"EVAL_RO")
 _HASHED: Final = b"#"
 """The prefix of the name of an EVAL that travels with a SHA-1 in place of its source."""
@@ -48,24 +51,45 @@ class CallTransfer:
         self._env = env
         self._outgoing: dict[int, _OutgoingCommands] = {}
         """The commands that a leader may fetch, by `LeaderCall.transfer`."""
+        self._in_flight: dict[NodeId, Resource] = {}
+        """The calls at each other node. Their owners are users, or without access control namespaces."""
         env.rpc.serve(FETCH_COMMANDS, self._next_piece)
 
     # --- At the client's node -----------------------------------------------------------------------------------------
 
     def send(self, call: LeaderCall, now_ns: int, done: OnResponse[bytes]) -> None:
-        """Sends `call` to its leader. Raises: `Unavailable` outside a cluster."""
-        env, commands = self._env, call.commands
+        """Sends `call` to its leader. Raises: `Unavailable` outside a cluster; `MemoryShort` if it must wait."""
+        env, commands, share = self._env, call.commands, self._take_share(call)
         is_large = call.size > env.gateway.limits.step_bytes
         if is_large or any(_has_long_source(arguments) for arguments in commands):
             # The number is random, because a leader may still ask for a call from before a restart.
             call.transfer = 1 + env.node.require_engine().random.getrandbits(60)
             self._outgoing[call.transfer] = _OutgoingCommands(call.user, commands)
             call.commands = [] if is_large else [self._hashed(call.user, arguments) for arguments in commands]
-            done = partial(self._on_response, call.transfer, done)
+        done = partial(self._on_response, call.transfer, share, done)
         env.call_leader(call.shard, LEADER_CALL, encode_leader_call(call, now_ns), done, NO_DEADLINE)
 
-    def _on_response(self, transfer: int, done: OnResponse[bytes], outcome: bytes | RaftCacheError) -> None:
-        del self._outgoing[transfer]
+    def _take_share(self, call: LeaderCall) -> Share | None:
+        """Counts `call` as in flight, unless it stays on this node."""
+        leader = self._env.leader_of(call.shard)
+        if leader is None or leader == self._env.node_id:
+            return None
+        if leader not in self._in_flight:
+            self._in_flight[leader] = Resource()
+        share = self._in_flight[leader].share_of(call.user or -1 - call.namespace)
+        if not share.allows(1, CALLS_PER_NODE_MAX):
+            raise MemoryShort(f"too many calls wait at node {leader}")
+        share.add(1)
+        return share
+
+    def _on_response(
+        self, transfer: int, share: Share | None, done: OnResponse[bytes], outcome: bytes | RaftCacheError
+    ) -> None:
+        self._outgoing.pop(transfer, None)
+        if share is not None:
+            share.add(-1)
+            if not share.held:
+                del share.resource.shares[share.owner]
         done(outcome)
 
     def _hashed(self, user: int, arguments: list[bytes]) -> list[bytes]:

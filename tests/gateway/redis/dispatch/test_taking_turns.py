@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.shard.replica.postponed_writes import SHARE_BYTES
 from raftcache.shard.request import CallbackSink, Latch, Request
@@ -89,6 +90,22 @@ def test_waiting_scripts_hold_up_no_write_of_another_database() -> None:
         wire.send([*script(COUNT, "n"), bytes(1 << 20)])
     servers.nodes.run()
     assert [1] == replies_at_once(quiet, "HINCRBY h f 1")
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_waiting_scripts_leave_rpcs_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those beyond their share wait at their own node."""
+    monkeypatch.setattr(call_transfer, "CALLS_PER_NODE_MAX", 8)
+    servers = RedisServers(kind="pinned")
+    quiet, heavy = client_of(servers, 1), [client_of(servers, 0) for _ in range(10)]
+    scripts = SlowScripts(servers)
+    for wire in heavy:
+        wire.send(script(COUNT, "n"))
+    assert [1] == replies_at_once(quiet, "HINCRBY h f 1")
+    assert 7 == len(servers.by_node[servers.nodes.lead()]._executor._stamped)
+    scripts.finish()
+    assert list(range(1, 11)) == sorted(wire.replies(1)[0] for wire in heavy)
 
 
 def test_a_latched_write_holds_up_no_other_database() -> None:
