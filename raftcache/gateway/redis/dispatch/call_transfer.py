@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from raftcache.errors import MemoryShort, RaftCacheError, Unavailable
+from raftcache.errors import BatchTooLarge, MemoryShort, RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES
@@ -139,7 +139,7 @@ class CallTransfer:
     def fetch(self, sender: NodeId, call: LeaderCall, done: Callable[[RaftCacheError | None], None]) -> None:
         """Fetches the commands of `call` from its `sender`, and then calls `done`, with an error if that has failed."""
         call.commands = []
-        self._fetch_piece(sender, call, {}, done, 0)
+        self._fetch_piece(sender, call, {}, done, (0, 0))
 
     def _fetch_piece(
         self,
@@ -147,13 +147,21 @@ class CallTransfer:
         call: LeaderCall,
         sources: dict[bytes, bytes],
         done: Callable[[RaftCacheError | None], None],
-        number: int,
+        fetched: tuple[int, int],
     ) -> None:
+        """Fetches the next piece. `fetched` has the number and the bytes of the earlier ones."""
+        (number, size), bytes_max = fetched, self._env.gateway.limits.redis_call_bytes_max
+        if size > bytes_max:  # The client's node has a higher limit, and maybe more memory.
+            what = f"the leader has got arguments of {size} bytes or more"
+            done(BatchTooLarge.beyond("limits.redis_call_bytes_max", what, limit=bytes_max, actual=size))
+            return
+
         def on_piece(outcome: CommandsPiece | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
                 done(Unavailable(f"the leader could not fetch the commands: {outcome.message}"))
                 return
             continues, commands, is_last = outcome
+            piece_bytes = sum([ARGUMENT_OVERHEAD_BYTES * len(each) + sum(map(len, each)) for each in commands])
             if continues:
                 call.commands[-1].extend(commands.pop(0))
             self._restore_sources(call.user, commands, sources)
@@ -161,7 +169,7 @@ class CallTransfer:
             if is_last:
                 done(None)
             else:
-                self._fetch_piece(sender, call, sources, done, number + 1)
+                self._fetch_piece(sender, call, sources, done, (number + 1, size + piece_bytes))
 
         self._env.rpc.call(sender, FETCH_COMMANDS, (call.transfer, number), on_piece)
 

@@ -1,5 +1,7 @@
 """Large calls travel to the leader in pieces, and long scripts by their hash. They run once whatever is lost."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftcache.config.settings import LimitsSection
@@ -124,3 +126,13 @@ def test_a_large_call_whose_piece_is_lost_runs_once(lost: int) -> None:
     pushes = [[b"RPUSH", b"list", *elements[:20]], [b"RPUSH", b"list", *elements[20:]]]
     assert [20, 30] == wire.pipeline("MULTI", *pushes, "EXEC")[-1]
     assert (elements, True) == (wire.call("LRANGE list 0 -1"), len(fetches) > lost + 2)
+
+
+def test_a_leader_fetches_no_more_than_its_own_limit() -> None:
+    """The client's node has a higher limit. The call itself would read and change almost nothing."""
+    servers = RedisServers(limits=LimitsSection(step_records=4))
+    wire, leader = servers.connect(), servers.by_node[servers.nodes.lead()].env
+    leader.gateway = replace(leader.gateway, limits=replace(servers.limits, redis_call_bytes_max=20_000))
+    assert 1 == wire.call([b"SADD", b"set", *[bytes(952)] * 19])
+    assert "limits.redis_call_bytes_max allows 20000" in wire.call([b"SADD", b"other", *[bytes(952)] * 40])
+    assert 0 == wire.call("EXISTS other")
