@@ -572,9 +572,9 @@ class LimitsSection:
         metadata=_size(
             1 * MIB,
             1 * GIB,
-            description="The maximum bytes of values in the response to one batch or transaction, which bounds "
-            "the memory that one caller can take. Reads beyond it are refused and can be repeated. A "
-            "write beyond it is applied, but its result is reported as unknown.",
+            description="The maximum bytes of a Redis reply, and of the values in the response to a gRPC batch or "
+            "transaction. A gRPC write beyond it is applied, but its result is reported as unknown. A node accepts at "
+            "most 1/8 of its memory.",
         ),
     )
     transaction_bytes_max: int = field(
@@ -592,7 +592,8 @@ class LimitsSection:
             64 * KIB,
             4 * GIB,
             description="The maximum memory for the arguments of one Redis command, MULTI or script, and as much for "
-            "what it reads and for what it changes. An argument counts 48 bytes more than its length, and a key 256.",
+            "what it reads and for what it changes. An argument counts 48 bytes more than its length, and a key 256. "
+            "A node accepts at most 1/8 of its memory.",
         ),
     )
     redis_call_work_max: int = field(

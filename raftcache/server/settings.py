@@ -18,13 +18,14 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes while it is
     low on memory, so oversized buffers, once full, would block writes for ever.
 
-    Only settings that were left at their default shrink, except for the memtable and the size of a value. A value takes
-    up to 16 times its size while it is written, and that must fit into the reserve of memory. The limit on requests in
-    flight allows for each taking about three times its size. No setting goes below what `config.validation` requires.
+    Only settings that were left at their default shrink, except for the memtable and the size of a value, a reply or a
+    Redis call. A value takes up to 16 times its size while it is written, and that must fit into the reserve of memory.
+    The limit on requests in flight allows for each taking about three times its size, and holds two replies or calls.
+    No setting goes below what `config.validation` requires. Whole MiB keep the limits of similar machines equal.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:
-        return min(value, max(memory_bytes // part, least)) if value == default else value
+        return min(value, max(memory_bytes // part // MIB * MIB, least)) if value == default else value
 
     storage, limits = config.storage, config.limits
     value = min(limits.value_bytes_max, memory_bytes // 64 // MIB * MIB)
@@ -33,6 +34,7 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     batch = fit(limits.batch_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=max(transaction, value + MIB))
     in_flight = fit(limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16)
     call = fit(limits.redis_call_bytes_max, LimitsSection().redis_call_bytes_max, part=16)
+    reply, call = min(reply, memory_bytes // 8), min(call, memory_bytes // 8)
     memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)
     script = fit(config.redis.script_memory_bytes, RedisSection().script_memory_bytes, part=8, least=64 * MIB)
     return replace(

@@ -124,6 +124,14 @@ def test_memory_for_requests_holds_two_of_the_largest_responses() -> None:
     assert 2 * GIB == fit_to_memory(config, 8 * GIB).limits.in_flight_bytes_max
 
 
+def test_a_raised_limit_admits_no_call_that_would_exhaust_the_memory() -> None:
+    """The memory for requests rises with these limits, so it would otherwise bound nothing."""
+    config = load(flags={"limits.batch_reply_bytes_max": "1GiB", "limits.redis_call_bytes_max": "4GiB"})
+    limits = fit_to_memory(config, 512 * MIB).limits
+    assert (64 * MIB, 64 * MIB) == (limits.batch_reply_bytes_max, limits.redis_call_bytes_max)
+    assert 128 * MIB == limits.in_flight_bytes_max
+
+
 @pytest.mark.parametrize(
     ("limit_mib", "cost_ms", "seconds"),
     [(300, 0, [10, 20, 30, 40]), (300, 20, [10, 30]), (300, 30, [10]), (150, 30, [10, 40])],
