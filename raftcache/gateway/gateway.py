@@ -50,7 +50,9 @@ _NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
 name is shorter, so a truncated name matches no namespace.
 """
 
-_SIZE_LIMIT: Final = re.compile(r"limits\.(?!in_flight|connections|memory|session|idempotency)(\w+_max)\b")
+_SIZE_LIMIT: Final = re.compile(
+    r"limits\.(?!in_flight|connections|memory|session|idempotency)(\w+_max)\b|redis\.script_(?:cpu_ms|memory_bytes)\b"
+)
 """Matches the name of a setting that limits the size of one call, and not the load of a node."""
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
@@ -126,10 +128,10 @@ class Gateway:
         if self.on_event is None or not self.authorizer.is_signed_in(login):
             return
         if isinstance(error, bytes):
-            found = _SIZE_LIMIT.search(error[:1024].decode("latin-1")) if b"limits." in error[:1024] else None
+            found = _SIZE_LIMIT.search(error[:1024].decode("latin-1"))
         else:
             found = _SIZE_LIMIT.search(error.metadata.get("setting") or error.message)
-        if found is not None and hasattr(self.limits, found[1]):
+        if found is not None and (not found[1] or hasattr(self.limits, found[1])):
             user, namespace = self.authorizer.user_name(login), namespace[:_NAME_LENGTH_CUT]
             self.on_event("call_too_large", reason=found[0], command=command, user=user, namespace=namespace)
 

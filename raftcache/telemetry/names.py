@@ -219,7 +219,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     ),
     "call_too_large": (
         EventLevel.WARNING,
-        "A `command` of this `user` in this `namespace` has exceeded the size limit that `reason` names.",
+        "A `command` of this `user` in this `namespace` has exceeded the limit that `reason` names.",
     ),
     "bad_request_from_node": (
         EventLevel.WARNING,

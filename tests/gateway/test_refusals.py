@@ -5,7 +5,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from raftcache.config.settings import LimitsSection
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.grpc_server import serving
 from tests.framework.gateway.memory_node import MemoryNode
@@ -32,6 +32,27 @@ def test_a_redis_command_is_reported_once(commands: list[Words], expected: list[
     servers.connect().pipeline(*commands)
     events = [event for node in servers.nodes for event in node.observer.of("call_too_large")]
     assert expected == [(event["reason"], event["command"]) for event in events]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "settings", "expected"),
+    [
+        ("while true do end", RedisSection(script_cpu_ms=20), "redis.script_cpu_ms"),
+        (
+            "local s = 'x' while true do s = s .. s end",
+            RedisSection(script_memory_bytes=16 << 20),
+            "redis.script_memory_bytes",
+        ),
+    ],
+    ids=["CPU time", "memory"],
+)
+def test_a_stopped_script_is_reported(source: str, settings: RedisSection, expected: str) -> None:
+    """That holds inside a transaction too."""
+    servers = RedisServers(1, settings=settings)
+    servers.connect(servers.nodes[1]).pipeline(script(source, "k"), "MULTI", script(source, "k"), "EXEC")
+    events = [(event["reason"], event["command"]) for event in servers.nodes[1].observer.of("call_too_large")]
+    assert [(expected, "redis.eval"), (expected, "redis.exec")] == events
 
 
 def test_a_command_that_ends_its_connection_is_reported_with_its_user() -> None:

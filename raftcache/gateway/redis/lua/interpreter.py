@@ -228,7 +228,7 @@ class LuaInterpreter:
         if status == -signal.SIGPROF:
             why = f"it used more than {self._cpu_ms} ms of CPU time beyond the allowance for its data (redis.script_cpu_ms)"
         elif status == EXIT_NO_MEMORY:
-            why = f"it used more than {self._memory_bytes} bytes of memory"
+            why = f"it used more than {self._memory_bytes} bytes of memory (redis.script_memory_bytes)"
         else:
             why = f"Lua crashed with status {status}"
         return InvalidRequest(f"the script was stopped and had no effect: {why}")
