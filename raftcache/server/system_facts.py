@@ -30,7 +30,7 @@ from raftcache.version import BUILD, VERSION
 
 REPORTED_TEXTS = frozenset(
     {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host"}
-    | {"listen.advertise", "tls.cert", "tls.ca", "tls.client_auth", "tls.node_names"}
+    | {"listen.advertise", "tls.cert", "tls.ca", "tls.client_auth", "tls.node_names", "redis.sentinel_masters"}
 )
 """The free-text settings that hold no secrets, and may be reported."""
 TRIAL_SYNCS = 9

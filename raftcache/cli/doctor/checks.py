@@ -34,6 +34,10 @@ UNIFORM_SETTINGS = {
     **dict.fromkeys(("raft.tick_ms", "raft.election_timeout_ticks"), FAILURE),
     **dict.fromkeys(("raft.heartbeat_ticks", "storage.shard_bytes_max"), WARNING),
     **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.transaction_bytes_max"), WARNING),
+    **dict.fromkeys(
+        ("limits.batch_reply_bytes_max", "limits.redis_call_bytes_max", "limits.redis_call_work_max"), WARNING
+    ),
+    **dict.fromkeys(("redis.script_cpu_ms", "redis.script_memory_bytes", "redis.sentinel_masters"), WARNING),
 }
 """The settings that should be equal on all nodes, each with the verdict for a difference."""
 
@@ -220,7 +224,7 @@ def describe_differences(values: list[tuple[str, object]]) -> str:
 def _check_uniform_settings(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     """Yields a result for each setting that should be equal on all nodes and is not."""
     for setting, verdict in UNIFORM_SETTINGS.items():
-        if told := describe_differences([(node.name, node.facts.settings[setting]) for node in nodes]):
+        if told := describe_differences([(node.name, node.facts.settings.get(setting)) for node in nodes]):
             yield CheckResult("config", verdict, f"{setting} is {told}", "give all nodes the same value")
 
 

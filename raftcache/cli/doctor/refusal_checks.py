@@ -10,6 +10,11 @@ from raftcache.telemetry.events import LIMIT_MAX
 
 DAY_MS = 86_400_000
 CALLERS_SHOWN_MAX = 3
+REMEDIES = {
+    "limits.value_bytes_max": "split or compress the values: the maximum is 16 MiB, on nodes with at least 1 GiB",
+    "limits.transaction_bytes_max": "split the transactions: the maximum is 17 MiB, on nodes with at least 1 GiB",
+}
+"""The advice for the settings whose default is their maximum."""
 
 
 def check_refusals(admin: AdminClient, now_ms: int) -> list[CheckResult]:
@@ -32,8 +37,8 @@ def _warning(setting: str, newest_first: list[admin_pb2.ClusterEvent]) -> CheckR
         f"{plural(sum(event.count for event in newest_first), 'call')} exceeded {setting}, the last at "
         f"{format_timestamp(newest_first[0].time_ms)[:16]}: {'; '.join(callers)}"
     )
-    advice = f"raise {setting} on every node, or make the calls smaller; `raftcache events --event call_too_large` lists them"
-    return CheckResult("calls", WARNING, text, advice)
+    advice = REMEDIES.get(setting, f"raise {setting} on every node, or make the calls smaller")
+    return CheckResult("calls", WARNING, text, f"{advice}; `raftcache events --event call_too_large` lists them")
 
 
 def _caller(event: admin_pb2.ClusterEvent) -> str:

@@ -60,6 +60,8 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
         ({"build": "interpreted"}, "versions", WARNING),
         ({"unreachable": ["1"]}, "ports", FAILURE),
         ({"settings": SETTINGS | {"raft.tick_ms": 50}}, "config", FAILURE),
+        ({"settings": SETTINGS | {"limits.redis_call_bytes_max": 1 << 30}}, "config", WARNING),
+        ({"settings": SETTINGS | {"redis.sentinel_masters": "shop"}}, "config", WARNING),
         ({"settings": SETTINGS | {"tls.insecure": True}}, "config", WARNING),
         ({"settings": SETTINGS | {"storage.scrub_bytes_per_second": 0}}, "config", WARNING),
     ],
@@ -255,3 +257,4 @@ def test_doctor_names_the_setting_and_the_callers_of_refused_calls() -> None:
     (result,) = check_refusals(Mock(query=lambda _: admin_pb2.ListEventsResponse(events=found)), 1 << 40)
     assert (WARNING, "41 calls exceeded limits.value_bytes_max") == (result.verdict, result.text.partition(",")[0])
     assert result.text.endswith("00:01: redis.set by user shop in namespace redis-0")
+    assert "the maximum is 16 MiB" in result.advice
