@@ -342,7 +342,7 @@ class CommandTable:
         if command is None:
             command = self.commands.get(keyword(arguments[0]))
         if command is None:
-            raise _unknown_command(arguments)
+            raise _unknown_command(arguments, at_sentinel_port=b"SENTINEL" in self.commands)
         count = len(arguments)
         if command.subcommands and count > 1:
             subcommand = command.subcommands.get(keyword(arguments[1]))
@@ -395,7 +395,7 @@ def _run_with_pauses(command: RedisCommand[Any], view: SlotView, arguments: list
     return reply
 
 
-def _unknown_command(arguments: list[bytes]) -> CommandError:
+def _unknown_command(arguments: list[bytes], *, at_sentinel_port: bool) -> CommandError:
     """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments. The quote
     ends before an AUTH option, such as MIGRATE's, so that it does not reveal the password.
     """
@@ -405,6 +405,8 @@ def _unknown_command(arguments: list[bytes]) -> CommandError:
             break
         shown += b"'%b' " % argument[: 128 - len(shown)]
     rest = shown.decode("utf-8", "surrogateescape")
+    if at_sentinel_port or keyword(arguments[0]) == b"SENTINEL":
+        rest += "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
     return UnknownCommand(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
 
 

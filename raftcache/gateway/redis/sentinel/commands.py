@@ -100,7 +100,7 @@ class SentinelPort:
 
     def _check_name(self, name: bytes) -> None:
         if name not in self._names:
-            raise CommandError("ERR No such master with that name")
+            raise CommandError("ERR No such master with that name in redis.sentinel_masters")
 
     def _info(self, client: RedisClient, sections: list[bytes]) -> object:
         master, count = self.chooser.master, len(self.chooser.other_sentinels()) + 1

@@ -73,14 +73,16 @@ def test_every_way_to_ask_gives_the_same_master(servers: RedisServers) -> None:
     assert [b"8001", b"8003"] == [each[b"port"] for each in wire.call("SENTINEL SENTINELS jobs")]
     assert [[], [b"sentinel", [b"mymaster", b"jobs"]]] == wire.pipeline("SENTINEL REPLICAS jobs", "ROLE")
     assert b"master1:name=jobs,status=ok,address=host:7001" in wire.call("INFO")
-    assert [None, "ERR No such master with that name"] == wire.pipeline(ASK + "2", "SENTINEL MASTER other")
+    unknown = "ERR No such master with that name in redis.sentinel_masters"
+    assert [None, unknown] == wire.pipeline(ASK + "2", "SENTINEL MASTER other")
 
 
 def test_the_two_ports_share_neither_commands_nor_channels(servers: RedisServers) -> None:
     """Some libraries take any server that answers SENTINEL for a sentinel, and no user may forge an event."""
     wire, data = sentinel(servers, 1), servers.connect(servers.nodes[1])
-    assert wire.call("GET a").startswith("ERR unknown command")
-    assert data.call("SENTINEL MASTERS").startswith("ERR unknown command")
+    for error in (wire.call("GET a"), data.call("SENTINEL MASTERS")):
+        assert error.startswith("ERR unknown command")
+        assert "listen.redis_sentinel" in error
     wire.call("SUBSCRIBE +switch-master")
     assert 0 == data.call("PUBLISH +switch-master forged")
     assert [b"pong", b""] == wire.call("PING")
