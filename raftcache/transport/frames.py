@@ -120,7 +120,6 @@ class FrameParser:
         "_available",
         "_chunks",
         "_data",
-        "_fragment_bytes",
         "_fragments",
         "_need",
         "_position",
@@ -141,8 +140,8 @@ class FrameParser:
         """The number of unparsed bytes in `_data` and `_chunks` together."""
         self._need = HEADER_BYTES
         """The number of unparsed bytes that the parser needs for its next step: a header, or the whole frame."""
-        self._fragments: list[bytes] = []
-        self._fragment_bytes = 0
+        self._fragments = bytearray()
+        """The beginning of a large frame. It grows with each fragment, so that no turn copies all of it."""
 
     def receive(self, data: bytes) -> None:
         """Buffers bytes from the socket, for `next_frame` to parse."""
@@ -191,14 +190,14 @@ class FrameParser:
 
     def _add_fragment(self, payload: memoryview) -> tuple[FrameType, memoryview] | None:
         """Keeps a part of a large frame. Returns that frame if it is now complete."""
-        self._fragment_bytes += len(payload) - 1
-        if len(payload) < 2 or payload[-1] >= FrameType.FRAGMENT or self._fragment_bytes > self.payload_bytes_max:
+        size = len(self._fragments) + len(payload) - 1
+        if len(payload) < 2 or payload[-1] >= FrameType.FRAGMENT or size > self.payload_bytes_max:
             raise ProtocolError(f"a fragment is malformed, or its frame exceeds {self.payload_bytes_max} bytes")
-        self._fragments.append(bytes(payload[:-1]))
+        self._fragments.extend(payload[:-1])
         frame_type = _TYPES[payload[-1]]
         if frame_type is None:
             return None
-        whole, self._fragments, self._fragment_bytes = b"".join(self._fragments), [], 0
+        whole, self._fragments = self._fragments, bytearray()
         return frame_type, memoryview(whole)
 
     def _join(self) -> None:

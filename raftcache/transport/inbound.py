@@ -421,7 +421,7 @@ class InboundConnection:
             encode_response(request_id, ResponseStatus.PART, payload[at : at + part_bytes])
             for at in range(0, last, part_bytes)
         ]
-        for frame in (*parts, encode_response(request_id, status, payload[last:])):
+        for frame in (*parts, encode_response(request_id, status, payload[last:] if last else payload)):
             if not self._outbox.add_rpc_frame(frame):
                 self.connection.abort(Overloaded(f"node {self.node} does not read the responses to its requests"))
                 return

@@ -177,7 +177,7 @@ class InFlightRequests:
         if waiting is None:
             return
         if waiting.parts is not None:
-            body = bytes(waiting.parts) + body
+            body = b"".join([waiting.parts, body])
         match status:
             case ResponseStatus.OK:
                 waiting.on_reply(body)

@@ -207,9 +207,8 @@ def is_damaged_batch(content: bytes, offset: int) -> bool:
     if end > len(content) or (content[end - 1] ^ _END).bit_count() > 1:
         return False
     # The first 8 bytes may be all that the batch has in its first sector.
-    return any(content[offset : offset + _HEADER_FIELDS]) and _blank_sectors(content[offset:end], offset) <= int(
-        blank_sectors
-    )
+    has_begun = any(content[offset : offset + _HEADER_FIELDS])
+    return has_begun and _blank_sectors(content[offset:end], offset, end - offset) <= int(blank_sectors)
 
 
 def _header_crc(batch: bytes | bytearray) -> int:
@@ -217,10 +216,10 @@ def _header_crc(batch: bytes | bytearray) -> int:
     return crc32c(batch[_HEADER_FIELDS:_HEADER_CRC_OFFSET])
 
 
-def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
-    """Returns the number of whole sectors of zeros in the payload of a batch that starts at `offset` of its file."""
+def _blank_sectors(batch: bytes | bytearray, offset: int, size: int) -> int:
+    """Returns the number of whole sectors of zeros in the payload of a batch of `size` bytes at `offset` of its file."""
     first = BATCH_HEADER_BYTES + -(offset + BATCH_HEADER_BYTES) % SECTOR_BYTES
-    first_bytes, count, sector = batch[first::SECTOR_BYTES], 0, -1
+    first_bytes, count, sector = batch[first:size:SECTOR_BYTES], 0, -1
     while (sector := first_bytes.find(0, sector + 1)) >= 0:
         count += batch.startswith(_BLANK_SECTOR, first + sector * SECTOR_BYTES)
     return count
@@ -454,19 +453,21 @@ class WalBatchBuilder:
         return (self.size // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
 
     def frame(
-        self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: WalPosition
+        self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: WalPosition, zeros: int = 0
     ) -> tuple[bytearray, int]:
-        """Returns the finished batch and its CRC. It is valid only at `offset` of the segment with this `seed`."""
+        """Returns the finished batch, followed by `zeros` zero bytes, and its CRC. It is valid only at `offset`
+        of the segment with this `seed`.
+        """
         length = self.padded_size()
-        self._pieces.append(_PADDING[length - self.size])
+        self._pieces.append(_PADDING[length - self.size] + bytes(zeros))
         framed = bytearray().join(self._pieces)
-        assert len(framed) == length, f"batch of {len(framed)} bytes, {length} were announced"
-        payload_bytes, blank_sectors = length - BATCH_HEADER_BYTES, _blank_sectors(framed, offset)
+        assert len(framed) == length + zeros, f"batch of {len(framed) - zeros} bytes, {length} were announced"
+        payload_bytes, blank_sectors = length - BATCH_HEADER_BYTES, _blank_sectors(framed, offset, length)
         _BATCH_HEADER.pack_into(
             framed, 0, 0, BATCH_MAGIC, payload_bytes, previous_crc, sequence, synced_upto, blank_sectors, 0
         )
         _CRC.pack_into(framed, _HEADER_CRC_OFFSET, _header_crc(framed))
-        crc = crc32c(memoryview(framed)[4:], crc32c(_OFFSET.pack(offset), seed))
+        crc = crc32c(memoryview(framed)[4:length], crc32c(_OFFSET.pack(offset), seed))
         _CRC.pack_into(framed, 0, crc)
         return framed, crc
 

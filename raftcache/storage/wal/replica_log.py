@@ -511,7 +511,8 @@ class ReplicaLog:
         found = []
         for position in range(lo - base, hi - base):
             offset = self._offsets[position]
-            data = content[offset - start : offset - start + self._lengths[position]]
+            # Compiled code copies a slice even if it is the whole.
+            data = content if hi - lo == 1 else content[offset - start : offset - start + self._lengths[position]]
             index = Index(base + position)
             if len(data) != self._lengths[position] or crc32c(data) != self._crcs[position]:
                 raise self._damaged(segment, offset, index, "is not what was written")

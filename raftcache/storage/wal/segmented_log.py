@@ -322,19 +322,17 @@ class SegmentedLog:
         """Writes a batch, chained to the previous one, without a sync."""
         self._sequence += 1
         self._last_watermark = self.synced
+        size = builder.padded_size()
+        end = offset + size
         framed, self._last_crc = builder.frame(
             seed=segment.seed,
             offset=offset,
             previous_crc=self._last_crc,
             sequence=self._sequence,
             synced_upto=self.synced,
+            # A new page is padded to its end, so that the kernel need not read it first.
+            zeros=min(-end % PAGE_BYTES, segment.size - end) if size > -offset % PAGE_BYTES else 0,
         )
-        size = len(framed)
-        end = offset + size
-        page_rest_bytes = -offset % PAGE_BYTES
-        if size > page_rest_bytes:
-            # Pad a new page to its end, so that the kernel need not read it first.
-            framed += bytes(min(-end % PAGE_BYTES, segment.size - end))
         if not self._unsynced or self._unsynced[-1] is not segment:
             self._unsynced.append(segment)
         try:
