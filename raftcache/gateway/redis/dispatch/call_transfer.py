@@ -13,7 +13,7 @@ from typing import Final
 from raftcache.errors import BatchTooLarge, MemoryShort, RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
-from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES
+from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, hide_from_collector
 from raftcache.gateway.redis.protocol.replies import keyword
 from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL, CommandsPiece
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -163,7 +163,7 @@ class CallTransfer:
             continues, commands, is_last = outcome
             piece_bytes = sum([ARGUMENT_OVERHEAD_BYTES * len(each) + sum(map(len, each)) for each in commands])
             if continues:
-                call.commands[-1].extend(commands.pop(0))
+                hide_from_collector(call.commands[-1], len(call.commands[-1])).extend(commands.pop(0))
             self._restore_sources(call.user, commands, sources)
             call.commands.extend(commands)
             if is_last:

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
+from raftcache.gateway.redis.protocol.parser import hide_from_collector
+
 AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 UNPACED_ARGUMENTS_MAX: Final = 4
@@ -82,7 +84,7 @@ def paced(arguments: list[bytes]) -> Iterable[bytes]:
 
 def _with_pauses(arguments: list[bytes]) -> Iterator[bytes]:
     size = 0
-    for argument in arguments:
+    for argument in hide_from_collector(arguments, len(arguments)):
         size += 256 + len(argument)
         if size > PACED_BYTES:
             size = 0

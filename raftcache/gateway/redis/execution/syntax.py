@@ -20,6 +20,7 @@ from typing import Final, Generic, TypeVar, TypeVarTuple
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.execution.pausing import pause
+from raftcache.gateway.redis.protocol.parser import hide_from_collector
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, text
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 
@@ -92,7 +93,7 @@ class ArgumentReader:
             pause()
         self._at += count
         self._peeked = None
-        return self.arguments[self._at - count : self._at]
+        return hide_from_collector(self.arguments[self._at - count : self._at], count)
 
     def rest(self) -> list[bytes]:
         """Takes all remaining arguments."""

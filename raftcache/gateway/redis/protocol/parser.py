@@ -10,6 +10,7 @@ from collections import deque
 from typing import Final
 
 from raftcache.gateway.redis.protocol.replies import CommandError, text
+from raftcache.statemachine.indexes.packed_keys import untracked
 
 LINE_BYTES_MAX: Final = 64 << 10
 """The maximum length of an inline command or any other line, as in Redis."""
@@ -102,6 +103,7 @@ class RespParser:
             if count == _INCOMPLETE:
                 return None
             self._missing = count
+            hide_from_collector(self._arguments, count)
         return self._read_arguments()
 
     def _read_arguments(self) -> list[bytes] | None:
@@ -204,6 +206,11 @@ class RespParser:
         data = self._reads.popleft()
         self.waiting_bytes -= len(data)
         return data
+
+
+def hide_from_collector(arguments: list[bytes], count: int) -> list[bytes]:
+    """Returns `arguments`, which has or will have `count` items. The garbage collector takes 50 ms to visit a million."""
+    return untracked(arguments) if count > STEP_ARGUMENTS else arguments
 
 
 def _ends_line(buffer: bytes, at: int) -> bool:
