@@ -375,7 +375,8 @@ class RedisConnection(ClientSocket):
         """Returns whether the reservation covers what the connection holds and `size` more bytes. If it has to grow for
         that, it asks for `headroom` too.
         """
-        size += self._parser.held_bytes() + self.buffered_bytes()
+        # The input of a client that does not read is no call in progress, and must not hide in the overdraft.
+        size += (self._parser.held_bytes() if self._writable else 0) + self.buffered_bytes()
         size += self.client.held_bytes + self.client.transaction.held_bytes
         return size <= self._reservation.size or self._reservation.grow(size + headroom, self.request_turn)
 
