@@ -28,12 +28,12 @@ from raftcache.errors import InvalidRequest, PermissionDenied, Unavailable
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.execution.command_table import (
-    STEP_ARGUMENTS_MAX,
     WHOLE_DATABASE,
     CommandCall,
     DeferredReply,
     RedisCommand,
     RequiredRight,
+    check_step_arguments,
 )
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps, run_at_once
@@ -269,8 +269,11 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
     slot = calls[0].slot_of(keys[0])
     if transaction.watched and transaction.watched_slot != slot:
         return on_rejected(client, b"WATCH", refusal(CROSSSLOT))
-    if len(transaction.watched) + len(set(keys).difference(transaction.watched)) > STEP_ARGUMENTS_MAX:
-        return on_rejected(client, b"WATCH", refusal(f"ERR a client may watch at most {STEP_ARGUMENTS_MAX} keys"))
+    try:
+        count = len(transaction.watched) + len(set(keys).difference(transaction.watched))
+        check_step_arguments("the WATCH commands of a client", count, client.env.gateway.limits)
+    except CommandError as error:
+        return on_rejected(client, b"WATCH", error)
     transaction.namespace, transaction.watched_slot = client.namespace, slot
 
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:

@@ -43,7 +43,8 @@ FastPathFunctions = tuple[Callable[[*Ts], KeyOperation | None], Callable[[KeyOpe
 """The functions `build` and `reply` of a `FastPath`, for a command whose parameters have the types `Ts`."""
 
 STEP_ARGUMENTS_MAX: Final = 10_000
-"""The most arguments of a command that the client's node handles in one step, such as BLPOP, WATCH, SET or SORT."""
+"""The most arguments or keys that the client's node handles in one step, with default settings."""
+_DEFAULT_WORK_MAX: Final[int] = LimitsSection().redis_call_work_max
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
 """A placeholder for the slot of a pinned database, used on the client's node. FLUSHDB changes the real slot, so that is
@@ -269,7 +270,7 @@ class RedisCommand(Generic[AnyClient]):
         self.is_brief: bool = is_cheap and not pauses
         """Whether the command needs no pause, and so no stack of its own, if it has few arguments."""
         self.limits_arguments: bool = any([serve and not serves_in_steps, waits, reads_if, reads_any_key_if])
-        """Whether the command may have at most `STEP_ARGUMENTS_MAX` arguments."""
+        """Whether the client's node handles all arguments in one step, as for BLPOP, WATCH, SET or SORT."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
@@ -303,7 +304,7 @@ class RedisCommand(Generic[AnyClient]):
         `CommandError`, `InvalidRequest`.
         """
         if self.limits_arguments and len(arguments) > STEP_ARGUMENTS_MAX:
-            raise refusal(f"ERR '{self.name}' may have at most {STEP_ARGUMENTS_MAX} arguments")
+            check_step_arguments(f"'{self.name}'", len(arguments), limits)
         keys = self.keys(arguments)
         for key in paced(keys):
             if self.creates_keys:
@@ -386,6 +387,13 @@ def _run(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> 
                 )
     view.may_add = command.creates_keys
     return command.parser.call(command.run, arguments, view)
+
+
+def check_step_arguments(what: str, count: int, limits: LimitsSection) -> None:
+    """Raises `CommandError` if `count` arguments are too many for one step. The limit grows with that on work."""
+    count_max = STEP_ARGUMENTS_MAX * max(1, limits.redis_call_work_max // _DEFAULT_WORK_MAX)
+    if count > count_max:
+        raise refusal(f"ERR {what} may have at most {count_max} arguments (limits.redis_call_work_max)")
 
 
 def _run_with_pauses(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> object:
