@@ -164,7 +164,7 @@ class RedisServer:
 
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
-        transfer = self.dispatcher.transfer
+        call.from_node, transfer = from_node, self.dispatcher.transfer
         fetch = None if transfer.maybe_complete(from_node, call) else partial(transfer.fetch, from_node, call)
         if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
             replica.count_sent(from_node, len(call.commands) or 1)

@@ -61,10 +61,11 @@ from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.pausing import pause
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, Fetch, RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
-from raftcache.ids import ShardId
+from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply, Request
+from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shares import Resource
 from raftcache.statemachine.operations import (
@@ -85,6 +86,8 @@ TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
+LINK_POLL_SECONDS: Final = 0.02
+"""The time between two checks of a congested link. At 1 Gbit/s it sends 2.5 MB meanwhile."""
 
 
 class CallExecutor:
@@ -346,7 +349,7 @@ class CallExecutor:
             except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug must fail no other call
                 self._on_bug(error)
                 batch.unfinished.popleft().respond(RaftCacheError(BUG))
-            if batch.unfinished and self._is_turn_over():
+            if self._is_turn_over() and (batch.unfinished or (view.changed and self._turn_bytes > TURN_BYTES_MAX)):
                 self._make_due(batch)
                 return
         self._commit(batch, view)
@@ -569,10 +572,20 @@ class CallExecutor:
         for run in batch.finished:
             self._turn_bytes += len(run.response)
             run.is_logged = run.call.is_retry or (batch.view is not None and bool(batch.view.changed))
-            run.respond(run.response)
+            is_large = len(run.response) > self._gateway.limits.step_bytes
+            run.respond(run.response, keeps_memory=is_large)
+            if is_large:
+                self._release_when_sent(run)
         self._end(batch)
         if batch.view is not None and batch.view.written and self.on_written is not None:
             self.on_written(batch.shard, batch.namespace, batch.view.written)
+
+    def _release_when_sent(self, run: RunningCall) -> None:
+        """Frees the memory of a call once its link has caught up. The link would drop the responses that pile up."""
+        if self._node.env.network.response_bytes_waiting(NodeId(run.call.from_node)) > RESPONSE_BYTES_WAITING_MAX:
+            self._call_later(LINK_POLL_SECONDS, partial(self._release_when_sent, run))
+        else:
+            run.meter.close()
 
     def _fail(self, batch: CallBatch, error: RaftCacheError) -> None:
         """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions.

@@ -45,6 +45,8 @@ class LeaderCall:
     """The number under which the leader may fetch the commands (`call_transfer`), or 0 if they are complete."""
     deadline_ns: Local[int] = 0
     """When the call has waited too long. It moves on as the call makes progress."""
+    from_node: Local[int] = 0
+    """The node to which the response goes, or 0."""
 
 
 @dataclass(slots=True)

@@ -171,9 +171,10 @@ class RunningCall:
         self.view, self.replies, self.steps, self.failure, self.response = None, [], None, None, b""
         self.meter.restart()
 
-    def respond(self, outcome: bytes | RaftCacheError) -> None:
+    def respond(self, outcome: bytes | RaftCacheError, *, keeps_memory: bool = False) -> None:
         """Sends the encoded result or the error to the node that sent the call, and stops counting its memory."""
-        self.meter.close()
+        if not keeps_memory:
+            self.meter.close()
         if isinstance(outcome, RaftCacheError):
             # An error outlives the call, and its traceback holds whatever the command had in memory.
             self.view, self.replies, self.steps, self.failure = None, [], None, None

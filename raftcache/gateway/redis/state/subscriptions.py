@@ -236,6 +236,7 @@ class PubSub:
         receivers = [0]
         for message in messages:
             kind, channel, text = unpack(message)
+            yield
             yield from self.deliver(kind, channel, text, ("", channel), receivers)
         return receivers[0]
 

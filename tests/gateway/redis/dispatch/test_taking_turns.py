@@ -192,6 +192,21 @@ def test_a_long_read_holds_up_only_the_writes_of_its_keys() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_large_reply_counts_until_its_link_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So further large calls wait for memory, and their replies do not pile up until the link drops them."""
+    servers, waiting, value = RedisServers(kind="pinned"), [1 << 30], bytes(600_000)
+    wire, leader = client_of(servers, 0), servers.nodes.lead()
+    wire.call([b"SET", b"big", value])
+    monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
+    assert [value, value, 1] == wire.pipeline("MULTI", "GET big", "GET big", "INCR n", "EXEC")[-1]
+    in_flight = servers.by_node[leader].env.gateway.in_flight
+    assert in_flight.total > 2 * len(value)
+    waiting[0] = 0
+    servers.until(lambda: not in_flight.total)
+
+
+@pytest.mark.slow
 def test_a_read_gives_up_its_latch_to_wait_for_memory() -> None:
     """The write that waits for the latch holds the memory."""
     servers = RedisServers(1, kind="pinned", settings=PAUSING, limits=replace(LIMITS, in_flight_bytes_max=400_000))
