@@ -37,7 +37,7 @@ class PageSource:
         raise NotImplementedError
 
     def count_added_bytes(self, size: int) -> None:
-        """Counts `size` bytes that the change holds until it is logged, such as those of a new element."""
+        """Counts `size` bytes that the change holds until it is logged, or fewer if it is negative."""
         raise NotImplementedError
 
 

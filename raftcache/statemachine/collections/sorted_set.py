@@ -60,6 +60,8 @@ class SortedSet:
             if old == encoded:
                 return False
             self._order.remove(old + member)
+        # A member counts once against the size of a call, as its user would count it.
+        self.collection.pager.source.count_added_bytes(-len(member))
         self._order.put(encoded + member, b"")
         return True
 

@@ -45,6 +45,12 @@ def test_a_reply_inside_a_script_is_limited() -> None:
     assert 9 == wire.call(script(text % 9, "{t}page", "{t}flag"))
 
 
+def test_a_member_of_a_sorted_set_counts_once() -> None:
+    """It is stored twice, and 30 of them have more than half of the limit."""
+    members = [f"0 {number:01000}" for number in range(30)]
+    assert 30 == small_limits().call("ZADD z " + " ".join(members))
+
+
 def test_what_a_script_returns_is_limited() -> None:
     """The node refuses the reply when the script's process announces it."""
     wire = small_limits()
