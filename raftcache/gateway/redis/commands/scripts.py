@@ -312,12 +312,12 @@ class ScriptCommands:
         name = self._cache.name_of(view.call.user, source)
         bridge = _ScriptBridge(self._table, view, source, name, self._rights_of(view.call), writes=writes)
         if transcript is None:
-            self._speculator.count_ordinary_run(view.call.user, code)
+            self._speculator.count_ordinary_run(view.call.owner(), code)
             inputs[:0] = [b"", b"named", name, b"%d" % view.call.protocol, key_count]  # A copy could take 20 ms.
             return DeferredReply(partial(self._start_script, bridge, view.call, inputs))
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
-        self._speculator.back_off(view.call.user, code)
+        self._speculator.back_off(view.call.owner(), code)
         lookahead.speculates = False
         lookahead.transcripts.clear()
         raise Mispredicted
@@ -340,14 +340,16 @@ class ScriptCommands:
     ) -> None:
         """Starts an ordinary run of a script. `request` is its first message to the Lua process."""
         end = partial(bridge.end, done)
-        script = ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, end, call.user, bridge.is_suspended)
+        script = ScriptRun(
+            request, call.sender, call.deadline_ns, bridge.respond, end, call.owner(), bridge.is_suspended
+        )
         self._interpreter.run(script)
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
         """Returns a deferred reply that speculatively runs `code` and the scripts directly after it, if it may."""
-        if not self._speculator.accepts(view.call.user, code):
+        if not self._speculator.accepts(view.call.owner(), code):
             return None
-        group = ScriptGroup(view.call.user, view.call.deadline_ns)
+        group = ScriptGroup(view.call.owner(), view.call.deadline_ns)
         scripts: list[list[bytes]] = []
         most = max(1, SCRIPTS_MAX >> min(view.lookahead.given_up, 16))
         for arguments, protocol in view.lookahead.commands_from(view.call, view.position, most):
@@ -377,13 +379,13 @@ class ScriptCommands:
             code, keys = _parse_shebang(source)[0], command.keys(arguments)
         except CommandError:
             return False
-        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.user, code):
+        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.owner(), code):
             return False
         for key in keys:
             if key not in group.keys:
                 item = view.peek(key, VALUE_BYTES_MAX)
                 if item is not None and (item.value_type is not ValueType.STRING or len(item.value) > VALUE_BYTES_MAX):
-                    self._speculator.back_off(view.call.user, code)
+                    self._speculator.back_off(view.call.owner(), code)
                     return False
                 group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)
         group.add_script([code, b"3" if protocol == 3 else b"2", *counted_inputs], size)

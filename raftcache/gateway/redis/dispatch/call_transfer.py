@@ -52,7 +52,7 @@ class CallTransfer:
         self._outgoing: dict[int, _OutgoingCommands] = {}
         """The commands that a leader may fetch, by `LeaderCall.transfer`."""
         self._in_flight: dict[NodeId, Resource] = {}
-        """The calls at each other node. Their owners are users, or without access control namespaces."""
+        """The calls at each other node, by `LeaderCall.owner`."""
         env.rpc.serve(FETCH_COMMANDS, self._next_piece)
 
     # --- At the client's node -----------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ class CallTransfer:
             return None
         if leader not in self._in_flight:
             self._in_flight[leader] = Resource()
-        share = self._in_flight[leader].share_of(call.user or -1 - call.namespace)
+        share = self._in_flight[leader].share_of(call.owner())
         if not share.allows(1, CALLS_PER_NODE_MAX):
             raise MemoryShort(f"too many calls wait at node {leader}")
         share.add(1)

@@ -48,6 +48,10 @@ class LeaderCall:
     from_node: Local[int] = 0
     """The node to which the response goes, or 0."""
 
+    def owner(self) -> int:
+        """Returns the id of the user, or without access control a negative number that stands for the namespace."""
+        return self.user or -1 - self.namespace
+
 
 @dataclass(slots=True)
 class LeaderResult:

@@ -18,7 +18,8 @@ The event loop spends about `SLICE_NS` on scripts, and then does its other work.
 turn, one script each, so a pipeline of slow scripts does not keep the process from other clients.
 
 Users share no process, so not even a flaw in Lua lets a script see or change those of another user. The processes of
-several users work at the same time, so a slow script of one does not hold up the others.
+several users work at the same time, so a slow script of one does not hold up the others. Without access control, each
+namespace counts as a user.
 """
 
 import signal
@@ -63,7 +64,7 @@ class ScriptRun:
     done: Callable[[EncodedReply | RaftCacheError], None]
     """Called once with the script's encoded reply, or with the error that ended it."""
     user: int = 0
-    """The id of the user in whose process the script runs."""
+    """The `LeaderCall.owner` in whose process the script runs."""
     is_suspended: Callable[[], bool] | None = None
     """Returns whether `respond` cannot go on for now. Its owner then calls `LuaInterpreter.turn` when it can."""
 

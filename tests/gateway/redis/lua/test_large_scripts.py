@@ -87,8 +87,8 @@ def test_a_process_that_has_used_much_memory_is_replaced(wire: Wire) -> None:
     idle = wire.servers.by_node[wire.servers.nodes.lead()]._interpreter._idle
     source = "local s, t = ARGV[2], {} for i = 1, 70 do t[i] = s .. i end redis.sha1hex(s) return #t"
     assert 70 == wire.call([*script(source), bytes(1 << 20)])
-    large = idle[0]
-    assert (1, False) == (wire.call(script(COUNT, "replaced")), idle[0] is large)
+    owner, large = next(reversed(idle.items()))
+    assert (1, False) == (wire.call(script(COUNT, "replaced")), idle[owner] is large)
 
 
 def test_long_messages_take_many_steps() -> None:

@@ -175,4 +175,4 @@ def test_a_run_that_is_given_up_does_not_affect_the_other_slots(trips: list[bool
     """The scripts behind it in the message still get their own transcripts, and so no backoff."""
     servers, given_up = RedisServers(kind="sharded"), script("return redis.call('strlen', KEYS[1])", "a")
     assert ([0, 1], 1) == (servers.together([given_up], [script(LIMITER, "b")]), sum(trips))
-    assert servers.by_node[servers.nodes.lead()]._speculator.accepts(0, LIMITER.encode())
+    assert 1 == len(servers.by_node[servers.nodes.lead()]._speculator._backoffs)

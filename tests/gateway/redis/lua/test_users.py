@@ -11,7 +11,7 @@ from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.lua.speculation import ScriptGroup
 from raftcache.gateway.redis.state.script_cache import SCRIPT_CACHE_BYTES_MAX, ScriptCache, sha1_hex
 from tests.framework.auth import prefix_role
-from tests.framework.gateway.redis_servers import COUNT, SecuredServers, script
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, script
 
 SCRIPTS = Role(privileges=(Privilege.SCRIPTS,))
 READ_ARGUMENT = b"return redis.call('get', ARGV[1])"
@@ -111,6 +111,14 @@ def test_each_user_has_a_lua_process_of_its_own(servers: SecuredServers) -> None
     """As in CVE-2022-24735 and CVE-2025-46818, a flaw could otherwise leave code for the script of another user."""
     idle, users = servers.by_node[servers.nodes.lead()]._interpreter._idle, servers.auth.authorizer.table.users
     assert idle[users["ada"].id]._process.pid != idle[users["bob"].id]._process.pid
+
+
+@pytest.mark.slow
+def test_without_access_control_each_database_has_a_lua_process() -> None:
+    """A script that deletes a long queue would otherwise hold up the scripts of all databases for many seconds."""
+    servers = RedisServers(kind="pinned")
+    servers.connect().pipeline(script(COUNT, "n"), "SELECT 1", script(COUNT, "n"))
+    assert 2 == len(servers.by_node[servers.nodes.lead()]._interpreter._idle)
 
 
 def new_interpreter() -> LuaInterpreter:
