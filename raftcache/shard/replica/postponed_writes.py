@@ -90,7 +90,7 @@ class PostponedWrites:
         if not (self._latches or self._unapplied) or namespace == NO_NAMESPACE or write.latch in self._latches:
             return False
         share = self._unapplied.get(namespace)
-        if share is not None and (namespace in self._full or share.is_full()):
+        if share is not None and share.is_full():
             self._full.add(namespace)
         elif not (self._latches and self._is_latched(write)):
             return False
