@@ -10,6 +10,7 @@ from raftcache.ids import Index
 from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.slots import PINNED, pinned_slot
 from raftcache.statemachine.operations import (
@@ -18,6 +19,8 @@ from raftcache.statemachine.operations import (
     CommitPart,
     Delete,
     Failure,
+    GrantLease,
+    Increment,
     OptimisticCommit,
     Put,
     PutMany,
@@ -79,6 +82,23 @@ def test_parts_change_nothing_but_the_revisions(
     assert contents(whole) == contents(parted)
 
 
+@pytest.mark.parametrize("creates", [False, True])
+def test_the_key_set_is_compared_with_that_before_the_commit(creates: bool) -> None:
+    """The commit has read no key. Another write's new key is a conflict, and its own deletes are none."""
+    shard = filled()
+    last = log_parts(shard, replace(DELETE_ALL, key_set=shard.machine.namespaces.key_set_tag_of(DATABASE)))
+    shard.one(Put(KEYS[5 if creates else 0], b"other", namespace=DATABASE))
+    assert ((False, 6) if creates else (True, 0)) == (shard.one(last).succeeded, len(contents(shard)))
+
+
+def test_a_quota_of_keys_counts_all_parts_together() -> None:
+    """Each of the three new keys alone would fit."""
+    shard = filled()
+    shard.allocate(QuotaShare(Namespace(DATABASE, "database", keys_max=7), keys_max=7))
+    puts = replace(DELETE_ALL, changes=[Put(key, b"", namespace=DATABASE) for key in KEYS])
+    assert ("QUOTA_EXCEEDED", 5) == (shard.one(log_parts(shard, puts)).reason, len(contents(shard)))
+
+
 def test_a_commit_whose_parts_were_collected_can_be_repeated() -> None:
     """The failure is not kept as the reply to its stamp."""
     shard = filled()
@@ -96,8 +116,11 @@ def test_a_commit_whose_parts_were_collected_can_be_repeated() -> None:
         encode_operation(Put(b"k", b"v")),
         encode_operation(replace(DELETE_ALL, namespace=0)),
         encode_operation(replace(DELETE_ALL, changes=[], pages=[(ID, 99, b"no splices")])),
+        encode_operation(replace(DELETE_ALL, changes=[Put(b"k", b"v")])),
+        encode_operation(replace(DELETE_ALL, changes=[Put(b"k", b"v", lease=1, namespace=DATABASE)])),
+        encode_operation(replace(DELETE_ALL, changes=[Increment(KEYS[0], 1, namespace=DATABASE)])),
     ],
-    ids=["malformed", "no commit", "other namespace", "bad splices"],
+    ids=["malformed", "no commit", "other namespace", "bad splices", "foreign key", "no lease", "no number"],
 )
 def test_an_invalid_last_part_refuses_all(data: bytes) -> None:
     """The replica goes on."""
@@ -118,3 +141,18 @@ def test_a_short_commit_of_large_values_is_applied_in_steps() -> None:
         results += machine.resume(1)
     assert ([True], 0) == ([each.succeeded for each in results], machine.key_count)
     assert {(5, True), (4, True), (3, True), (2, True), (1, True), (0, True)} == counts
+
+
+def test_each_step_ends_the_expired_leases_that_it_meets() -> None:
+    """Otherwise one step would end them all after the commit."""
+    shard = filled()
+    for key in KEYS[:3]:
+        lease = shard.one(GrantLease(key, 10, namespace=DATABASE)).lease
+        assert shard.one(Put(key, b"", lease=lease, namespace=DATABASE)).succeeded
+    last = log_parts(shard, replace(DELETE_ALL, changes=[Put(key, b"", namespace=DATABASE) for key in KEYS]))
+    machine, counts = shard.machine, set()
+    machine.apply(Index(machine.applied_index + 1), TERM, encode_batch([Command(last, SLOT)], proposed_ms=99), 1)
+    while machine.mid_entry:
+        counts.add(machine.keys_in(LEASES))
+        machine.resume(1)
+    assert {3, 2, 1, 0} == counts

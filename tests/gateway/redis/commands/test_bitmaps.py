@@ -126,6 +126,14 @@ def test_parts_of_a_long_string_cost_no_more_than_a_few_chunks() -> None:
         assert 0 < table.work_bytes - before < 10 * CHUNK_BYTES_MAX, command
 
 
+def test_the_only_bit_of_a_chunk_can_be_cleared() -> None:
+    """The chunk then equals an absent one."""
+    servers = RedisServers(1)
+    assert [0, 1, 0] == servers.connect(servers.nodes[1]).pipeline(
+        "SETBIT k 999999 1", "SETBIT k 999999 0", "BITCOUNT k"
+    )
+
+
 def test_a_call_pays_once_for_a_chunk_that_it_changes_often() -> None:
     """Otherwise these changes would count as 16 MB."""
     wire = RedisServers().connect()

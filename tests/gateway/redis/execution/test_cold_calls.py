@@ -155,6 +155,25 @@ def test_other_writes_pass_a_suspended_one(key: str) -> None:
     assert [12 if key == "hot" else 11, 0] == wire.replies(4)[-1]
 
 
+def test_no_call_creates_and_deletes_a_watched_key_under_a_suspended_one() -> None:
+    """The commit would not notice that, so the other calls wait."""
+    wire = filled()
+    node, other = wire.servers.nodes[1], wire.servers.connect(wire.servers.nodes[1])
+    wire.call("RPUSH list" + " element" * 2_000)
+    make_cold(wire.servers.nodes)
+    other.pipeline("HSET hot a 1", "DEL hot")
+    wire.call("WATCH hot")
+    wire.send("MULTI", "LREM list 0 element", "EXEC")
+    waits = node.page_cache.waits
+    while node.page_cache.waits < waits + RESTARTS_MAX + 2:
+        assert node.scheduler.step()
+    with node.page_cache.hanging():
+        other.send("HSET hot a 1", "HDEL hot a")
+        wire.servers.tick()
+        assert [] == other._replies
+    assert ([2_000], [1, 1]) == (wire.replies(3)[-1], other.replies(2))
+
+
 @pytest.mark.interpreted
 def test_flushed_collections_are_deleted_many_at_once() -> None:
     """Their keys, garbage records and pages are all requested ahead."""

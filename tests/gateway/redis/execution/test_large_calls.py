@@ -77,6 +77,11 @@ def interrupt(
     return wire.replies(len(commands))[-1]
 
 
+def fill_disk(node: InProcessNode) -> None:
+    node.disk_free = node.settings.storage.disk_free_bytes_min - 1
+    node.engine.space_guard.tick()
+
+
 def wait_until_no_garbage(servers: RedisServers) -> None:
     servers.until(lambda: not any(machine_of(node).keys_in(GARBAGE) for node in servers.nodes))
     servers.until(lambda: len({machine_of(node).state_hash for node in servers.nodes}) == 1)
@@ -166,6 +171,15 @@ def test_a_commit_that_checks_only_its_last_part_is_caught() -> None:
         test_a_write_between_the_parts_makes_the_call_run_again()
 
 
+def test_a_key_that_is_created_between_the_parts_is_counted() -> None:
+    """The call does not name that key."""
+    servers = tiny(1)
+    wire, other = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[1])
+    fill(other)
+    commands = ["MULTI", "DBSIZE", *COUNT_ALL[1:]]
+    assert len(KEYS) + 1 == interrupt(servers, wire, commands, is_half_logged, lambda _: other.send("SET new 1"))[0]
+
+
 def test_the_parts_of_a_running_call_are_no_garbage() -> None:
     """The leader looks for garbage at each tick."""
     servers = tiny(1)
@@ -183,11 +197,6 @@ def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
     servers = tiny(1)
     wire, node = servers.connect(servers.nodes.lead()), servers.nodes.lead()
     fill(wire)
-
-    def fill_disk(leader: InProcessNode) -> None:
-        leader.disk_free = leader.settings.storage.disk_free_bytes_min - 1
-        leader.engine.space_guard.tick()
-
     assert interrupt(servers, wire, COUNT_ALL, is_half_logged, fill_disk).startswith("OOM")
     wait_until_no_garbage(servers)
     logged = machine_of(node).applied_index
@@ -195,6 +204,15 @@ def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
     assert ([b"0"] * len(KEYS), len(KEYS)) == (wire.call([b"MGET", *KEYS]), wire.call([b"DEL", *KEYS]))
     wait_until_no_garbage(servers)
     assert 0 == machine_of(node).record_count
+
+
+def test_a_full_disk_refuses_whatever_makes_a_collection_grow() -> None:
+    """SMOVE lacks the flag `denyoom`."""
+    servers = tiny(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.call("SADD old a b")
+    fill_disk(servers.nodes[1])
+    assert wire.call("SMOVE old new a").startswith("OOM")
 
 
 def test_a_quota_counts_all_parts_together() -> None:
@@ -207,11 +225,11 @@ def test_a_quota_counts_all_parts_together() -> None:
 
 
 def test_a_collection_that_moves_between_parts_keeps_its_pages() -> None:
-    """Its old key is deleted in another step than the one that writes its new key."""
+    """Its old key is deleted in another step than the one that writes its new key, which is not the last."""
     servers = tiny(1)
     wire = servers.connect(servers.nodes.lead())
     wire.call([b"RPUSH", b"old", *KEYS])
-    wire.pipeline("MULTI", "EXPIRE old 100", *COUNT_ALL[1:-1], "RENAME old new", "EXEC")
+    wire.pipeline("MULTI", "EXPIRE old 100", *COUNT_ALL[1:21], "RENAME old new", *COUNT_ALL[21:])
     wait_until_no_garbage(servers)
     assert KEYS == wire.call("LRANGE new 0 -1")
 
