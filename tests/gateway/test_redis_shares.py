@@ -98,6 +98,26 @@ def test_a_user_gets_only_its_share_of_the_connections() -> None:
     assert [b"PONG"] * 2 == [servers.signed_in(user).call("PING") for user in ("greedy", "root")]
 
 
+def test_a_former_administrator_loses_the_reserve() -> None:
+    """That holds for a connection that is open."""
+    servers = SecuredServers()
+    wire = servers.signed_in("ada", "admin")
+    before = wire.connection.user.calls.allowance(6400)
+    servers.auth.set_roles("ada", "readonly")
+    wire.call("PING")
+    assert wire.connection.user.calls.allowance(6400) < before
+
+
+def test_a_connection_takes_its_buffers_to_its_next_user() -> None:
+    """Otherwise they would count for the first user for ever."""
+    servers = SecuredServers()
+    wire, quiet = servers.signed_in("ada", "readonly"), servers.signed_in("quiet", "readonly")
+    first = wire.connection.user
+    wire.connection.client.charge(1000)
+    wire.pipeline("PING", [b"AUTH", servers.auth.tokens["quiet"]], "PING")
+    assert (0, 1000) == (first.buffers.held, quiet.connection.user.buffers.held)
+
+
 def test_only_the_user_with_too_many_calls_is_refused() -> None:
     """Calls and streams of the gRPC port count in the same share."""
     servers = SecuredServers()

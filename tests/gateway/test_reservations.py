@@ -37,6 +37,15 @@ def test_users_take_turns_at_calls_beyond_the_limit() -> None:
     assert ["a1", "small", "a2", "b1", "a3"] == memory.granted
 
 
+def test_a_call_that_ends_while_it_waits_gets_nothing() -> None:
+    """Nobody would release it again."""
+    memory = Memory()
+    first, ended, _ = (memory.request(name, 1, LIMIT) for name in ("first", "ended", "last"))
+    ended.release()
+    first.release()
+    assert ["first", "last"] == memory.granted
+
+
 @pytest.mark.parametrize(("transferred", "is_revoked"), [(PROGRESS_BYTES - 1, True), (PROGRESS_BYTES, False)])
 def test_a_slow_client_loses_its_reservation_only_if_others_wait(transferred: int, is_revoked: bool) -> None:
     """The next call then gets it."""

@@ -309,7 +309,8 @@ class SlowScripts:
 
 def assert_nothing_is_held(servers: RedisServers) -> None:
     for server in servers.by_node.values():
-        assert (0, 0, 0) == (
+        assert ({}, 0, 0, 0) == (
+            server.dispatcher.transfer._outgoing,
             server.env.limiter.calls.total,
             server.env.limiter.buffers.total,
             server.env.gateway.in_flight.total,

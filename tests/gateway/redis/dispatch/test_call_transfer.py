@@ -8,7 +8,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL
 from raftcache.gateway.redis.state.script_cache import sha1_hex
-from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, script
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, assert_nothing_is_held, script
 from tests.framework.nodes.cluster import RecordedRpc
 from tests.simulation.zoo import broken
 
@@ -103,12 +103,13 @@ def test_a_long_key_is_not_taken_for_a_script() -> None:
 
 @pytest.mark.parametrize("at_leader", [False, True])
 def test_a_transaction_pays_for_a_source_once(at_leader: bool) -> None:
-    """The sources of all its EVALSHAs together would be ten times the limit."""
+    """The sources of all its EVALSHAs together would be ten times the limit. The cache loses it after each piece."""
     servers = RedisServers(limits=LimitsSection(redis_call_bytes_max=30_000, step_records=4))
     wire = servers.connect(servers.nodes.lead() if at_leader else None)
     name = wire.call([b"SCRIPT", b"LOAD", LONG[1] + b" " * 10_000]).decode()
     if not at_leader:
         evict(servers)
+        servers.nodes.hold_calls = lambda call: call.kind == FETCH_COMMANDS.number and bool(evict(servers))
     assert list(range(1, 31)) == wire.pipeline("MULTI", *[f"EVALSHA {name} 1 n"] * 30, "EXEC")[-1]
 
 
@@ -126,6 +127,21 @@ def test_a_large_call_whose_piece_is_lost_runs_once(lost: int) -> None:
     pushes = [[b"RPUSH", b"list", *elements[:20]], [b"RPUSH", b"list", *elements[20:]]]
     assert [20, 30] == wire.pipeline("MULTI", *pushes, "EXEC")[-1]
     assert (elements, True) == (wire.call("LRANGE list 0 -1"), len(fetches) > lost + 2)
+    assert_nothing_is_held(servers)
+
+
+def test_a_piece_that_is_asked_for_twice_is_not_skipped() -> None:
+    """The leader misses the response to the first request."""
+    servers = RedisServers(limits=LimitsSection(step_records=1))
+    wire, elements = servers.connect(), [b"%d" % number for number in range(30)]
+    transfer = next(each for node, each in servers.by_node.items() if not node.leads()).dispatcher.transfer
+    servers.nodes.hold_calls = lambda call: call.kind == FETCH_COMMANDS.number
+    wire.send([b"RPUSH", b"list", *elements])
+    servers.until(lambda: bool(servers.nodes.held))
+    transfer._next_piece((*transfer._outgoing, 0))
+    servers.nodes.hold_calls = lambda call: False
+    servers.nodes.let_go(servers.nodes.held.pop())
+    assert ([30], elements) == (wire.replies(1), wire.call("LRANGE list 0 -1"))
 
 
 def test_a_leader_fetches_no_more_than_its_own_limit() -> None:

@@ -1,15 +1,16 @@
 """The slow or large commands of one database delay no other, and a long read delays only the writes of its keys."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.shard.replica.postponed_writes import SHARE_BYTES
+from raftcache.shard.replica.postponed_writes import SHARE_BYTES, PostponedWrites
 from raftcache.shard.request import CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Operation, OptimisticCommit, Put
+from raftcache.statemachine.operations import Operation, OptimisticCommit, Put, PutMany
 from tests.framework.gateway.redis_servers import (
     COUNT,
     LIMITS,
@@ -124,7 +125,8 @@ def test_an_ordered_write_stays_behind_a_latched_one() -> None:
     servers, latch = RedisServers(1, kind="pinned"), Latch({b"a"}, covers_slot=False)
     acquire(servers, latch)
     writes = [submit(servers, Put(key, b""), ordered=key != b"c") for key in (b"a", b"b", b"c")]
-    assert [False, False, True] == [write.replied for write in writes]
+    writes += [submit(servers, PutMany([b"d", key], [b"", b""])) for key in (b"a", b"c")]
+    assert [False, False, True, False, True] == [write.replied for write in writes]
     latch.is_released = True
     servers.until(lambda: all(write.replied for write in writes))
 
@@ -153,6 +155,20 @@ def test_a_small_write_passes_the_large_ones_of_another_database(name: bytes) ->
         assert node.scheduler.step()
     assert sum(bool(wire._replies) for wire in heavy) <= 2
     assert {b"OK" if name == b"SET" else 1} == {wire.replies(1)[0] for wire in heavy}
+
+
+@pytest.mark.interpreted
+def test_the_proposals_of_an_earlier_term_fill_no_share() -> None:
+    """They may never get a reply from the log."""
+    postponed = PostponedWrites(SimpleNamespace(now=0))
+    other, lost, later = (Request(None, Put(b"k", b"", namespace=each), 0, 0) for each in (16, 17, 17))
+    for write in (other, lost, later):
+        postponed.on_queued(write)
+    lost.started, lost.cost_bytes = True, SHARE_BYTES
+    postponed.on_proposed(lost)
+    assert (True, False) == (postponed.maybe_add(later), postponed.is_due())
+    postponed.forget_proposals()
+    assert postponed.is_due()
 
 
 @pytest.mark.slow
@@ -204,6 +220,20 @@ def test_a_large_reply_counts_until_its_link_has_caught_up(monkeypatch: pytest.M
     assert in_flight.total > 2 * len(value)
     waiting[0] = 0
     servers.until(lambda: not in_flight.total)
+
+
+@pytest.mark.slow
+def test_a_read_begins_again_if_content_that_it_left_out_has_changed() -> None:
+    """TYPE has found a list, and LLEN would take the string for its root."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING, limits=replace(LIMITS, step_records=1))
+    reader, writer = client_of(servers, 0), client_of(servers, 0)
+    writer.call([b"RPUSH", b"k", bytes(servers.limits.step_bytes)])
+    reader.send("MULTI", "TYPE k", *LONG_READ[1:20], "LLEN k", "EXEC")
+    paused = pause_read(servers, is_latched=False)
+    writer.call("SET k text")
+    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    first, *_, last = reader.replies(23)[-1]
+    assert (b"string", "WRONGTYPE") == (first, last.split()[0])
 
 
 @pytest.mark.slow

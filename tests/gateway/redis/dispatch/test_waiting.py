@@ -98,6 +98,22 @@ def test_commands_that_outlive_their_client_are_noticed() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("last", ["HSET h f 2", "PUBLISH news late"])
+def test_a_recent_command_is_dropped_with_the_old_one_before_it(last: str) -> None:
+    """It has not waited for long itself when the outage ends."""
+    servers = RedisServers()
+    subscriber = servers.connect()
+    subscriber.call("SUBSCRIBE news")
+    wire = give_up_during_an_outage(servers, "SET kept 2")
+    wire.send(last)
+    servers.nodes.run()
+    wire.close()
+    let_pass(servers, seconds=0.5)
+    assert_no_effect_after_the_outage(servers)
+    assert [] == subscriber._replies
+
+
+@pytest.mark.slow
 def test_a_hang_up_behind_unread_input_is_noticed() -> None:
     """The node has stopped reading the socket, so only the state of TCP shows it."""
     servers = RedisServers()
@@ -125,6 +141,15 @@ def test_the_queued_writes_of_clients_that_gave_up_are_freed_at_once() -> None:
     assert wires[-1].connection.client.is_idle()
 
 
+def test_a_call_goes_to_the_new_leader_while_the_old_one_is_silent() -> None:
+    """The connection to the old one does not break."""
+    servers = RedisServers()
+    wire, servers.silent_ticks_max = servers.connect(), 1000
+    wire.call("HSET h f 0")
+    servers.nodes.isolate(servers.nodes.lead())
+    assert 1 == wire.call("HINCRBY h f 1")
+
+
 @pytest.mark.interpreted
 def test_a_running_call_is_sent_once_and_outlasts_its_deadline() -> None:
     """The leader responds to nothing for six times the deadline."""
@@ -137,17 +162,32 @@ def test_a_running_call_is_sent_once_and_outlasts_its_deadline() -> None:
 
 
 @pytest.mark.interpreted
-def test_a_retry_joins_the_running_call() -> None:
-    """The connection to the leader breaks after the call has outlasted its deadline."""
+@pytest.mark.parametrize("source", [COUNT, "return 1"], ids=["logged", "runs again"])
+def test_a_retry_joins_the_running_call(source: str) -> None:
+    """The connection to the leader breaks after the call has outlasted its deadline. The retry outlasts its own."""
     servers = RedisServers(settings=SHORT)
     wire, slow, calls = servers.connect(), SlowScripts(servers), leader_calls(servers)
-    wire.send(script(COUNT, "n"))
+    wire.send(script(source, "n"))
     let_pass(servers, seconds=1)
     calls[0].answer(OutcomeUnknown("the connection has ended"))
     let_pass(servers, seconds=1)
     index = servers.nodes.lead().replica().raft.last_index
     slow.finish()
     assert ([1], 2, index + 1) == (wire.replies(1), len(calls), servers.nodes.lead().replica().raft.last_index)
+
+
+@pytest.mark.interpreted
+def test_a_joined_retry_is_answered_when_the_next_one_replaces_it() -> None:
+    """Its RPC has no deadline, and its outcome is open."""
+    servers, outcomes = RedisServers(1), []
+    executor = servers.by_node[servers.nodes[1]]._executor
+    SlowScripts(servers)
+    servers.connect(servers.nodes[1]).send(script(COUNT, "n"))
+    servers.until(lambda: bool(executor._stamped))
+    (run,) = executor._stamped.values()
+    for _ in range(2):
+        executor.start(run.call, outcomes.append)
+    assert [OutcomeUnknown] == [type(each) for each in outcomes]
 
 
 def test_a_retry_does_not_take_the_response_of_a_late_first_attempt() -> None:

@@ -132,6 +132,16 @@ def test_one_broken_link_does_not_move_the_master(servers: RedisServers) -> None
     assert [1, 1, 1] == named(servers, 1, 2, 3)
 
 
+def test_a_new_node_that_misses_the_master_names_none() -> None:
+    """It would send its clients to another node than the others do."""
+    servers = RedisServers(settings=SETTINGS)
+    servers.nodes.cut(servers.nodes[1], servers.nodes[3])
+    for number in (1, 2, 3):
+        open_ports(servers, number)
+        let_pass(servers, 1.2)
+    assert [1, 1, None] == named(servers, 1, 2, 3)
+
+
 def test_nodes_that_share_a_redis_port_are_one_master() -> None:
     """The host's port still works when one of its processes dies."""
     servers = RedisServers(settings=SETTINGS)
@@ -161,6 +171,18 @@ def test_a_node_that_is_cut_off_first_closes_only_the_clients_of_sentinel(server
     assert [2, 2, 2] == named(servers, 1, 2, 3)
 
 
+@pytest.mark.slow
+def test_each_outage_has_its_own_deadline(servers: RedisServers) -> None:
+    """Two of them together are longer."""
+    wire = client(servers, 1, "10.0.0.2")
+    for _ in range(2):
+        servers.nodes.isolate(servers.nodes[1])
+        let_pass(servers, DEADLINE_SECONDS)
+        servers.nodes.heal()
+        let_pass(servers, 2)
+    assert not wire.closed
+
+
 def test_the_last_running_node_keeps_its_clients(servers: RedisServers) -> None:
     """The others' hosts refuse connections, so there is no majority to move to. That holds until the deadline."""
     for number in (1, 2):
@@ -180,7 +202,7 @@ def test_a_client_cannot_hold_much_memory_in_subscriptions(servers: RedisServers
 
 
 def test_discovery_needs_a_login_but_no_right() -> None:
-    """A node that cannot check logins closes the connection, so that the client asks the next one."""
+    """A node that cannot check logins closes the connection, so that the client asks the next one, and is no master."""
     servers = SecuredServers()
     open_ports(servers, 1)
     servers.auth.add_user("nobody", Role())
@@ -191,4 +213,4 @@ def test_discovery_needs_a_login_but_no_right() -> None:
     servers.authorizer.set_table(servers.authorizer.table, TableState.EXPIRED)
     late = sentinel(servers, 1)
     late.send(sign_in)
-    servers.until(lambda: late.closed)
+    servers.until(lambda: late.closed and not servers.by_node[servers.nodes[1]].sentinel.chooser.master)
