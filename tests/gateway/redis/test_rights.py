@@ -255,13 +255,18 @@ def test_a_source_and_a_target_each_need_their_own_right(servers: SecuredServers
 def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """As in CVE-2023-41053, a command could otherwise reach a key that was never checked."""
     wire, used = servers.signed_in("admin"), list[tuple[bytes, bool]]()
-    for name in ("get", "put", "delete", "set_expiry"):
+    for name in ("_entry", "put", "delete", "set_expiry"):
 
         def spy(
-            view: SlotView, key: bytes, *rest: object, name: str = name, plain: object = getattr(SlotView, name)
+            view: SlotView,
+            key: bytes,
+            *rest: object,
+            name: str = name,
+            plain: object = getattr(SlotView, name),
+            **options: bool,
         ) -> object:
-            used.append((key, name != "get"))
-            return plain(view, key, *rest)
+            used.append((key, name != "_entry"))
+            return plain(view, key, *rest, **options)
 
         monkeypatch.setattr(SlotView, name, spy)
     for arguments, _ in CASES:
