@@ -2,9 +2,12 @@
 
 from dataclasses import replace
 
+import pytest
+
+from raftcache.errors import NotCached
 from raftcache.ids import Index
 from raftcache.statemachine.codec import encode_batch, encode_operation
-from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE, PROBED_RECORD_BYTES
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.statemachine.model.slots import PINNED, pinned_slot
 from raftcache.statemachine.operations import (
@@ -12,6 +15,7 @@ from raftcache.statemachine.operations import (
     Command,
     CommitPart,
     Delete,
+    Get,
     Operation,
     OptimisticCommit,
     Put,
@@ -97,3 +101,22 @@ def test_malformed_entry_is_not_reported_ahead_of_its_turn() -> None:
     """The entries before it are applied first, as on every other replica."""
     machine, entry = filled(ColdRecords()).machine, entry_of(Delete(KEYS[0], namespace=DATABASE))
     assert (1, 0) == (machine.request_entry(entry, 9), machine.request_entry(entry[:-1], 9))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_large_value_is_requested_although_nothing_has_missed(*, restarts: bool) -> None:
+    """Page faults would read it one page at a time, which for 16 MiB outlasts an election timeout."""
+    records = ColdRecords()
+    records.is_cold = lambda: False
+    shard = Shard(records=records)
+    shard.run(Put(b"small", b"v"))
+    shard.run(Put(b"large", bytes(PROBED_RECORD_BYTES)))
+    shard.machine.flush()
+    if restarts:
+        shard.reload()
+    shard.machine.read(Get(b"small"), slot_for(Get(b"small")), nonblocking=True)
+    with pytest.raises(NotCached):
+        shard.machine.read(Get(b"large"), slot_for(Get(b"large")), nonblocking=True)
+    records.requested.clear()
+    shard.run(Delete(b"large"))
+    assert records.requested

@@ -24,6 +24,7 @@ from typing import Final, TypeVar
 from raftcache.errors import NotCached
 from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.model.footprint import records_per_leaf
+from raftcache.statemachine.model.layout import PROBED_RECORD_BYTES
 from raftcache.statemachine.model.records import RecordAccess, Records
 
 ENTRY_OVERHEAD_BYTES: Final = 150
@@ -118,10 +119,14 @@ class SortedKeyRuns:
 class Memtable:
     """A write buffer in front of a `Records` store, with the same interface."""
 
-    def __init__(self, stored: Records, checksums: RecordChecksums | None = None) -> None:
-        """`checksums` may be left out if `stored` has no records of keys yet."""
+    def __init__(
+        self, stored: Records, checksums: RecordChecksums | None = None, keys_of_large: set[bytes] | None = None
+    ) -> None:
+        """The indexes may be left out if `stored` has no records of keys yet."""
         self.stored = stored
         self.checksums = checksums or RecordChecksums()
+        self._keys_of_large: set[bytes] = keys_of_large or set()
+        """The keys whose stored records have at least `PROBED_RECORD_BYTES`."""
         self.active: dict[bytes, bytes | None] = {}
         """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
@@ -211,8 +216,13 @@ class Memtable:
             return None
         if key in self.frozen:
             return self.frozen[key]
-        if self.nonblocking and self.is_cold():
-            require_cached(self.stored.request(key, RecordAccess.GET))
+        if self.nonblocking:
+            if self.is_cold() or key in self._keys_of_large:
+                require_cached(self.stored.request(key, RecordAccess.GET))
+        elif key in self._keys_of_large:
+            # The disk then reads all its pages at once. A probe finds them only below a cached leaf.
+            self.stored.keys(key, key + b"\0", 1)
+            self.stored.request(key, RecordAccess.GET)
         record = self.stored.get(key)
         self._unchecked_pages += 1
         if record is not None:
@@ -360,6 +370,10 @@ class Memtable:
             record = frozen.pop(key)
             self._unchecked_pages += 1
             written += ENTRY_OVERHEAD_BYTES + len(key)
+            if record is not None and len(record) >= PROBED_RECORD_BYTES:
+                self._keys_of_large.add(key)
+            elif self._keys_of_large:
+                self._keys_of_large.discard(key)
             if record is None:
                 stored.delete(key)
             else:

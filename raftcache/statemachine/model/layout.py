@@ -33,6 +33,8 @@ from raftcache.statemachine.model.ttl import Lifetime
 
 RECORD_KEY_BYTES_MAX = 511
 """The longest record key in bytes, which is LMDB's compiled-in `MDB_MAXKEYSIZE`."""
+PROBED_RECORD_BYTES: Final = 256 << 10
+"""A record of this size is never read without a probe. It would take 64 page faults in a row, of up to 1 ms each."""
 
 TABLE_DATA: Final = b"D"
 TABLE_HASHES = b"H"
@@ -242,8 +244,15 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
 
 
 def without_value(record: bytes) -> bytes:
-    """Returns a key's record cut down to the bytes that hold its head, lease, expiry and checksum."""
-    return record[: _EXPIRY_AT + 8] + record[-HASH_BYTES:]
+    """Returns a key's record cut down to the bytes that hold its head, lease, expiry and checksum. A large record
+    keeps one more byte, for `was_large`.
+    """
+    return record[: _EXPIRY_AT + 8 + (len(record) >= PROBED_RECORD_BYTES)] + record[-HASH_BYTES:]
+
+
+def was_large(cut_record: bytes) -> bool:
+    """Returns whether this result of `without_value` stands for a record of at least `PROBED_RECORD_BYTES`."""
+    return len(cut_record) > _EXPIRY_AT + 8 + HASH_BYTES
 
 
 def mod_revision_of(record: bytes) -> int:

@@ -23,6 +23,7 @@ from raftcache.statemachine.model.layout import (
     namespace_of,
     table_end,
     unseal,
+    was_large,
     without_value,
 )
 from raftcache.statemachine.model.records import Records
@@ -49,6 +50,7 @@ class StateIndexes:
         self.preloaded_percent = 0
         """How much of the state's file was read into the page cache before the first record."""
         self.checksums = RecordChecksums()
+        self.keys_of_large: set[bytes] = set()
         self.block_starts: list[bytes] = []
         self.fingerprints: list[str] = []
         self.expiries = ExpiryIndex()
@@ -108,6 +110,8 @@ class StateIndexes:
         for record_key, record in records:
             if len(record) >= RECORD_BYTES_MIN:  # A shorter one is damaged, which its reader finds out.
                 self.checksums.add(record_key, record)
+                if was_large(record):
+                    self.keys_of_large.add(record_key)
                 if record[1] or self.eviction_policies:
                     self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
 
