@@ -29,7 +29,7 @@ SUBSCRIPTIONS_MAX: Final = 32
 NAME_BYTES_MAX: Final = 64
 """Libraries subscribe to about a dozen of Sentinel's events at most, whose names have less than 40 bytes."""
 
-_SHARED: Final = {"quit", "client|id", "client|getname", "client|setname", "client|setinfo"}
+_SHARED: Final = {"quit", "client|id", "client|getname", "client|setname", "client|setinfo", "client|no-evict"}
 """The commands of the Redis port that libraries also send here, besides those for signing in."""
 
 
@@ -55,6 +55,8 @@ class SentinelPort:
                 _command("sentinel|sentinels", STRING, self._sentinels),
                 _command("sentinel|replicas", STRING, self._replicas),
                 _command("sentinel|slaves", STRING, self._replicas),
+                # rueidis and valkey-go ask for tracking on every connection, and give up if it is refused.
+                _command("client|tracking", STRINGS, lambda client, options: "OK"),
                 _command("role", NO_ARGUMENTS, lambda client: [b"sentinel", self._names]),
                 _command("info", STRINGS.at_least(0), self._info),
                 _command("ping", optional(bytes, arity_error=True), self._ping),

@@ -77,6 +77,12 @@ def test_every_way_to_ask_gives_the_same_master(servers: RedisServers) -> None:
     assert [None, unknown] == wire.pipeline(ASK + "2", "SENTINEL MASTER other")
 
 
+def test_client_may_set_up_its_connection_as_on_the_redis_port(servers: RedisServers) -> None:
+    """These are the first commands of rueidis, which Redis Sentinel accepts although it has no keys."""
+    replies = sentinel(servers, 1).pipeline("HELLO 3", "CLIENT TRACKING ON OPTIN", "CLIENT NO-EVICT ON")
+    assert [b"OK", b"OK"] == replies[1:]
+
+
 def test_the_two_ports_share_neither_commands_nor_channels(servers: RedisServers) -> None:
     """Some libraries take any server that answers SENTINEL for a sentinel, and no user may forge an event."""
     wire, data = sentinel(servers, 1), servers.connect(servers.nodes[1])
