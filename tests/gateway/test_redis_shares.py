@@ -114,7 +114,8 @@ def test_a_connection_takes_its_buffers_to_its_next_user() -> None:
     wire, quiet = servers.signed_in("ada", "readonly"), servers.signed_in("quiet", "readonly")
     first = wire.connection.user
     wire.connection.client.charge(1000)
-    wire.pipeline("PING", [b"AUTH", servers.auth.tokens["quiet"]], "PING")
+    assert (b"PONG", 1000) == (wire.call("PING"), first.buffers.held)
+    wire.pipeline([b"AUTH", servers.auth.tokens["quiet"]], "PING")
     assert (0, 1000) == (first.buffers.held, quiet.connection.user.buffers.held)
 
 

@@ -68,6 +68,23 @@ def test_commands_that_have_waited_for_other_slots_are_checked_again(prefix: byt
     assert written == len(finish(servers, wire))
 
 
+@pytest.mark.slow
+def test_a_later_command_does_not_spare_a_waiting_one_its_check() -> None:
+    """The later one has begun with the new rights."""
+    servers = SecuredServers(3)
+    wire = servers.signed_in("ada", prefix_role(b"m:"))
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
+    wire.send("SETRANGE m:sent 0 x")
+    servers.until(lambda: bool(servers.nodes.held))
+    wire.send("SETRANGE m:waiting 0 x")
+    servers.tick()
+    servers.auth.set_roles("ada", prefix_role(b"m:sent"))
+    for _ in range(11):
+        wire.send("GET m:sent")
+        servers.tick()
+    assert [b"m:sent"] == finish(servers, wire)
+
+
 def test_a_command_that_has_arrived_during_a_pause_waits_for_the_missed_revocation() -> None:
     """The connection has cached its rights."""
     servers = SecuredServers()

@@ -61,6 +61,18 @@ def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) 
     assert servers.connect().call("GET later") is None
 
 
+@pytest.mark.slow
+def test_no_message_is_published_behind_an_overdue_write() -> None:
+    """The node itself is not cut off, so it could deliver the message."""
+    servers = RedisServers(settings=SHORT)
+    wire, subscriber = servers.connect(), servers.connect()
+    subscriber.call("SUBSCRIBE news")
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
+    assert wire.times_out("HSET h f 1", "PUBLISH news late")
+    servers.until(wire.connection.client.is_idle)
+    assert [] == subscriber._replies
+
+
 def give_up_during_an_outage(servers: RedisServers, *commands: str) -> Wire:
     """Sends the commands when no leader is known, and returns their client after it has waited for five seconds."""
     wire = servers.connect()
@@ -98,19 +110,15 @@ def test_commands_that_outlive_their_client_are_noticed() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("last", ["HSET h f 2", "PUBLISH news late"])
-def test_a_recent_command_is_dropped_with_the_old_one_before_it(last: str) -> None:
+def test_a_recent_command_is_dropped_with_the_old_one_before_it() -> None:
     """It has not waited for long itself when the outage ends."""
     servers = RedisServers()
-    subscriber = servers.connect()
-    subscriber.call("SUBSCRIBE news")
     wire = give_up_during_an_outage(servers, "SET kept 2")
-    wire.send(last)
+    wire.send("HSET h f 2")
     servers.nodes.run()
     wire.close()
     let_pass(servers, seconds=0.5)
     assert_no_effect_after_the_outage(servers)
-    assert [] == subscriber._replies
 
 
 @pytest.mark.slow
@@ -146,8 +154,12 @@ def test_a_call_goes_to_the_new_leader_while_the_old_one_is_silent() -> None:
     servers = RedisServers()
     wire, servers.silent_ticks_max = servers.connect(), 1000
     wire.call("HSET h f 0")
-    servers.nodes.isolate(servers.nodes.lead())
-    assert 1 == wire.call("HINCRBY h f 1")
+    nodes, old = servers.nodes, servers.nodes.lead()
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and call.target == old.node
+    wire.send("HINCRBY h f 1")
+    servers.until(lambda: bool(nodes.held))
+    nodes.make_leader(next(node for node in nodes if node is not old))
+    assert [1] == wire.replies(1)
 
 
 @pytest.mark.interpreted

@@ -138,6 +138,7 @@ def test_one_broken_link_does_not_move_the_master(servers: RedisServers) -> None
     assert [1, 1, 1] == named(servers, 1, 2, 3)
 
 
+@pytest.mark.slow
 def test_a_new_node_that_misses_the_master_names_none() -> None:
     """It would send its clients to another node than the others do."""
     servers = RedisServers(settings=SETTINGS)
