@@ -1302,9 +1302,9 @@ def retried_pop_applied_twice(patch: Patches) -> None:
 
 @_bug("a retry gets whatever the attempt that it has joined responds", "thesis §6.3", "tests")
 def retry_takes_unlogged_response(patch: Patches) -> None:
-    def respond(self: RunningCall, outcome: bytes | RaftCacheError) -> None:
+    def respond(self: RunningCall, outcome: bytes | RaftCacheError, *, keeps_memory: bool = False) -> None:
         self.is_logged = True
-        original(self, outcome)
+        original(self, outcome, keeps_memory=keeps_memory)
 
     original = patch.set(RunningCall, "respond", respond)
 
