@@ -86,10 +86,12 @@ class SteppedCommit:
                 yield step.lookups(table) if table.records.is_cold() else []
                 try:
                     self._run_step(step, STEP_VALUE_BYTES)
+                    continue
                 except BatchTooLarge:
-                    for single in step.divide(1):
-                        yield []
-                        self._run_step(single, COMMAND_VALUE_BYTES_CEILING)
+                    pass  # Its keys hold too many bytes for one step.
+                for single in step.divide(1):
+                    yield []
+                    self._run_step(single, COMMAND_VALUE_BYTES_CEILING)
 
     def _run_step(self, step: OptimisticCommit, value_bytes_max: int) -> None:
         """Checks or writes the records of `step`. Raises: `InvalidRequest` before it has written any."""
