@@ -42,6 +42,7 @@ from raftcache.transport.outbox import Outbox
 from raftcache.transport.requests import (
     RESPONSE_BYTES_MAX,
     RPC_HEADER_BYTES,
+    URGENT_RPCS,
     ResponseStatus,
     decode_request,
     encode_error,
@@ -384,26 +385,28 @@ class InboundConnection:
     def _on_request(self, node: NodeId, payload: memoryview) -> None:
         """Passes a request to the handler, unless the peer is not in this cluster or has too many in flight."""
         request_id, rpc_number, body = decode_request(payload)
-        if request_id <= self._last_request_id:
+        is_urgent = rpc_number in URGENT_RPCS
+        if request_id <= self._last_request_id and not is_urgent:
             raise ProtocolError(f"node {node} sent request {request_id} after {self._last_request_id}")
         if self._leaving:
             return  # Our GOODBYE has told the peer that this request will not be served.
-        self._last_request_id = request_id
+        if not is_urgent:
+            self._last_request_id = request_id
         self._requests_in_flight += 1
         if self.bootstrap_only and rpc_number not in self._local.bootstrap_rpcs:
             self._respond(request_id, ResponseStatus.NOT_INITIALISED, b"")
         elif self._requests_in_flight > self._local.settings.requests_in_flight_max:
             self._respond(request_id, ResponseStatus.OVERLOADED, b"")
         else:
-            self._local.handler.on_request(node, rpc_number, body, partial(self._on_served, request_id))
+            self._local.handler.on_request(node, rpc_number, body, partial(self._on_served, request_id, is_urgent))
 
-    def _on_served(self, request_id: int, outcome: bytes | RaftCacheError) -> None:
+    def _on_served(self, request_id: int, is_urgent: bool, outcome: bytes | RaftCacheError) -> None:
         if isinstance(outcome, RaftCacheError):
             self._respond(request_id, ResponseStatus.ERROR, encode_error(outcome))
         else:
-            self._respond(request_id, ResponseStatus.OK, outcome)
+            self._respond(request_id, ResponseStatus.OK, outcome, is_urgent=is_urgent)
 
-    def _respond(self, request_id: int, status: ResponseStatus, payload: bytes) -> None:
+    def _respond(self, request_id: int, status: ResponseStatus, payload: bytes, *, is_urgent: bool = False) -> None:
         """Queues a response in as many frames as it needs, or `TOO_LARGE` if it exceeds the limits."""
         if self.connection.ended:
             return
@@ -422,7 +425,7 @@ class InboundConnection:
             for at in range(0, last, part_bytes)
         ]
         for frame in (*parts, encode_response(request_id, status, payload[last:] if last else payload)):
-            if not self._outbox.add_rpc_frame(frame):
+            if not self._outbox.add_rpc_frame(frame, is_urgent=is_urgent and not parts):
                 self.connection.abort(Overloaded(f"node {self.node} does not read the responses to its requests"))
                 return
         if self._outbox.rpc_bytes_waiting > self._response_bytes_max:

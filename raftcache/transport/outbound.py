@@ -54,6 +54,7 @@ from raftcache.transport.local_node import LocalNode, OnReply
 from raftcache.transport.outbox import Outbox
 from raftcache.transport.requests import (
     RPC_HEADER_BYTES,
+    URGENT_RPCS,
     InFlightRequests,
     decode_goodbye,
     encode_goodbye,
@@ -162,7 +163,7 @@ class OutboundLink:
             except Overloaded as error:
                 refused = error
             else:
-                if self.outbox.add_rpc_frame(frame):
+                if self.outbox.add_rpc_frame(frame, is_urgent=rpc_number in URGENT_RPCS):
                     self._mark_dirty()
                     self._local.flush_soon()
                     return

@@ -2,8 +2,8 @@
 
 There are three queues, each bounded:
 
-- *urgent*: heartbeats, votes, acknowledgements and pings. They are written first. A heartbeat that waits behind tens of
-  MiB of Appends (head-of-line blocking) causes needless elections.
+- *urgent*: heartbeats, votes, acknowledgements, pings and `URGENT_RPCS`. They are written first. A heartbeat that waits
+  behind tens of MiB of Appends (head-of-line blocking) causes needless elections.
 - *RPC*: requests and responses, which must not be dropped silently. When the queue is full, they are refused.
 - *bulk*: Appends, in order, because a follower rejects an AppendEntries that has overtaken another. When the queue is full,
   they are dropped, and Raft sends them again.
@@ -84,6 +84,7 @@ class Outbox:
         "_rpc_frames",
         "_urgent",
         "_urgent_bytes",
+        "_urgent_rpc_frames",
         "frame_bytes_max",
         "messages_too_large",
     )
@@ -97,7 +98,9 @@ class Outbox:
         self._control: list[tuple[FrameType, bytes]] = []
         """The queued PING, PONG, GOODBYE and DURABLE frames. Their senders queue only a few."""
         self._rpc_frames: deque[RpcFrame] = deque()
+        self._urgent_rpc_frames: deque[RpcFrame] = deque()
         self._rpc_bytes = 0
+        """The bytes of the RPC frames, including the urgent ones."""
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
         """The size and the buffers of each queued AppendEntries."""
         self._bulk_bytes = 0
@@ -155,12 +158,12 @@ class Outbox:
             self._control = [each for each in self._control if each[0] is not frame_type]
         self._control.append((frame_type, payload))
 
-    def add_rpc_frame(self, frame: RpcFrame) -> bool:
+    def add_rpc_frame(self, frame: RpcFrame, *, is_urgent: bool = False) -> bool:
         """Queues a frame of a request or response. Returns False, without queueing it, if the RPC queue is full."""
         assert frame.size <= self.frame_bytes_max, f"a call of {frame.size} bytes, at most {self.frame_bytes_max}"
-        if self._rpc_frames and self._rpc_bytes + frame.size > self._rpc_bytes_max:
+        if self._rpc_bytes and self._rpc_bytes + frame.size > self._rpc_bytes_max:
             return False
-        self._rpc_frames.append(frame)
+        (self._urgent_rpc_frames if is_urgent and frame.size <= SECTION_BYTES_MAX else self._rpc_frames).append(frame)
         self._rpc_bytes += frame.size
         return True
 
@@ -180,6 +183,7 @@ class Outbox:
         """
         self._control.clear()
         self._rpc_frames.clear()
+        self._urgent_rpc_frames.clear()
         self._rpc_bytes, self._large = 0, None
         return self.clear_messages()
 
@@ -193,6 +197,7 @@ class Outbox:
             or self._rpc_frames
             or self._heartbeat_replies
             or self._control
+            or self._urgent_rpc_frames
             or self._large is not None
         )
 
@@ -213,6 +218,8 @@ class Outbox:
             writer.add(frame_type, [payload], len(payload))
         self._control.clear()
         self._take_urgent(writer)
+        while self._urgent_rpc_frames:
+            self._take_rpc_frame(writer, self._urgent_rpc_frames.popleft())
         while writer.size < bytes_wanted and (self._rpc_frames or self._bulk or self._large is not None):
             if self._large is None:
                 self._take_rpc_frames(writer, min(bytes_wanted, writer.size + QUANTUM_BYTES))
@@ -261,13 +268,13 @@ class Outbox:
         return self._urgent
 
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
-        """Moves RPC frames into `writer` until it holds `size_wanted` bytes. Cancelled ones are dropped."""
-        frames = self._rpc_frames
-        while frames and writer.size < size_wanted and self._large is None:
-            frame = frames.popleft()
-            self._rpc_bytes -= frame.size
-            if frame.cancelled:
-                continue
+        """Moves RPC frames into `writer` until it holds `size_wanted` bytes."""
+        while self._rpc_frames and writer.size < size_wanted and self._large is None:
+            self._take_rpc_frame(writer, self._rpc_frames.popleft())
+
+    def _take_rpc_frame(self, writer: FrameWriter, frame: RpcFrame) -> None:
+        self._rpc_bytes -= frame.size
+        if not frame.cancelled:
             frame.sent = True
             self._take_frame(writer, frame.frame_type, frame.buffers, frame.size)
 

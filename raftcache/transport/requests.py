@@ -36,6 +36,10 @@ _REQUEST = struct.Struct("<QB")
 _RESPONSE = struct.Struct("<QB")
 _GOODBYE = struct.Struct("<Q")
 RPC_HEADER_BYTES = _REQUEST.size
+URGENT_RPCS = frozenset(range(224, 240))
+"""The numbers of the small RPCs that overtake all others, so that a lease or a poll outlasts a large value on a slow
+link. They must be safe to repeat, because a GOODBYE may fail one that was served.
+"""
 RESPONSE_BYTES_MAX = 128 << 20
 """The maximum size of one response, all its frames together. It is twice the largest scan page that can be configured
 (`limits.scan_bytes_max`).

@@ -23,6 +23,7 @@ from raftcache.transport.inbound import SMALL_RESPONSE_BYTES
 from raftcache.transport.local_node import Respond
 from raftcache.transport.requests import (
     RPC_HEADER_BYTES,
+    URGENT_RPCS,
     ResponseStatus,
     decode_error,
     decode_request,
@@ -67,6 +68,25 @@ async def test_each_request_gets_its_own_response() -> None:
             two.pending[number](b"re %d" % number)
         await one.until(lambda: len(responses) == 20)
         assert responses == {number: b"re %d" % number for number in range(20)}
+
+
+async def test_urgent_request_and_its_response_overtake_large_ones() -> None:
+    async with rig() as net:
+        one, two = await net.pair()
+        two.responding = False
+        sizes: list[int] = []
+
+        def on_reply(result: bytes | RaftCacheError) -> None:
+            sizes.append(len(result))
+            one.changed.set()
+
+        one.network.request(TWO, ECHO_RPC, bytes(16 * MIB), on_reply, soon_ns())
+        one.network.request(TWO, min(URGENT_RPCS), b"lease", on_reply, soon_ns())
+        await two.until(lambda: len(two.pending) == 2)
+        two.pending[1](bytes(16 * MIB))
+        two.pending[0](b"granted")
+        await one.until(lambda: len(sizes) == 2)
+        assert [len(b"granted"), 16 * MIB] == sizes
 
 
 async def test_burst_of_requests_is_handled_over_several_turns() -> None:

@@ -1,7 +1,7 @@
 """The RPCs between the Redis servers of different nodes. `blocking.messages` has the one for blocked clients.
 
 They are declared here because their handlers are compiled. Where a client chooses the size of a request, the limits of
-its command bound it.
+its command bound it. The polls and the leases have numbers of `URGENT_RPCS`.
 """
 
 from typing import Final
@@ -56,7 +56,7 @@ class TopologyReport(Struct, array_like=True):
     led_shards: list[ShardId]
 
 
-POLL_TOPOLOGY: Final = Rpc(135, None, TopologyReport, timeout_ms=500)
+POLL_TOPOLOGY: Final = Rpc(224, None, TopologyReport, timeout_ms=500)
 """Asks a node for its `TopologyReport`. The timeout is half as long as the client ioredis waits for CLUSTER SLOTS."""
 
 
@@ -71,7 +71,7 @@ class SentinelReport(Struct, array_like=True):
     """The address that the node names as the master, or ""."""
 
 
-POLL_SENTINEL: Final = Rpc(128, str, SentinelReport, timeout_ms=500)
+POLL_SENTINEL: Final = Rpc(225, str, SentinelReport, timeout_ms=500)
 """Asks a node for its `SentinelReport`. The request is the host of a client that is being sent to that node, or ""."""
 
 # --- Pub/sub ----------------------------------------------------------------------------------------------------------
@@ -85,10 +85,10 @@ class SubscriberLeaseRequest(Struct, array_like=True):
     renews: bool
 
 
-SUBSCRIBER_LEASE: Final = Rpc(136, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
+SUBSCRIBER_LEASE: Final = Rpc(226, SubscriberLeaseRequest, list[NodeId], timeout_ms=3000)
 """With `renews`, renews the sender's lease and returns the publishers. Otherwise it returns the possible holders."""
 
-ANNOUNCE_SUBSCRIBERS: Final = Rpc(129, NodeId, None, timeout_ms=1000)
+ANNOUNCE_SUBSCRIBERS: Final = Rpc(227, NodeId, None, timeout_ms=1000)
 """Adds the given node to a publisher's list of lease holders."""
 
 PUBLISH: Final = Rpc(137, list[bytes], int, timeout_ms=4500, request_bytes_max=None)
