@@ -12,6 +12,8 @@ Rules of this file:
   input waits in TCP.
 - A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
   client from reconnecting to a member. The Sentinel port does the same while the node cannot check logins.
+- Clients send a MULTI again if its EXEC is silent for some seconds. So the last QUEUED replies to a large, pipelined
+  MULTI are held back, and trickle out while the EXEC runs.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 - While access control is on, a connection that has not signed in gets little time and memory. It is among
   `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
@@ -32,7 +34,7 @@ from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, 
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.parser import RespParser
-from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.gateway.redis.protocol.replies import QUEUED, CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.reservations import SMALL_CALL_BYTES, Reservation
@@ -58,6 +60,8 @@ UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
 """A connection that has not signed in stops reading its socket while it buffers this many bytes of input."""
 UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
+LARGE_MULTI_COMMANDS: Final = 1024
+"""From this many commands on, a MULTI's QUEUED replies are held back, up to as many. They last for four minutes."""
 KEEPALIVE_PROBES: Final = 4
 TCP_ESTABLISHED: Final = b"\x01"
 LAST_READS_MAX: Final = 128
@@ -101,6 +105,8 @@ class RedisConnection(ClientSocket):
         self._is_stalled = False
         """Whether no input has arrived since a reservation was revoked."""
         self._transferred_bytes = 0
+        self._held_back = 0
+        """The number of QUEUED replies that are ready and not written yet."""
         self._reading = True
         self._writable = True
         self._draining_since_ns = 0
@@ -263,10 +269,10 @@ class RedisConnection(ClientSocket):
             self._orphans.add(client.held_bytes - self._orphaned_bytes)
             self._orphaned_bytes = client.held_bytes
             return
+        if self._held_back or len(client.transaction.queued) >= LARGE_MULTI_COMMANDS:
+            replies = self._hold_back(replies, is_busy=not (starved and client.is_idle()))
         if replies and not gone and not self._closed_ns:
-            transport.write(replies)
-            self._env.stats.output_bytes += len(replies)
-            self._transferred_bytes += len(replies)
+            self._write(replies)
         reading = starved or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
         if self._reservation.size or self._reservation.wanted:
             self._has_replied = self._reservation.size > 0 and (self._has_replied or bool(replies))
@@ -284,6 +290,21 @@ class RedisConnection(ClientSocket):
         self._report_memory()
         if starved and (self._eof_received or self._quitting or self._is_drained()) and client.is_idle():
             self._close(now_ns)
+
+    def _hold_back(self, replies: bytes, *, is_busy: bool) -> bytes:
+        """Returns what to write now of the replies that were held back and the new `replies`."""
+        count = len(replies) // len(QUEUED)
+        if is_busy and replies.count(QUEUED) * len(QUEUED) == len(replies):
+            count += self._held_back
+            self._held_back = min(count, LARGE_MULTI_COMMANDS)
+            return QUEUED * (count - self._held_back)
+        count, self._held_back = self._held_back, 0
+        return QUEUED * count + replies
+
+    def _write(self, replies: bytes) -> None:
+        self._transport.write(replies)
+        self._env.stats.output_bytes += len(replies)
+        self._transferred_bytes += len(replies)
 
     def _is_drained(self) -> bool:
         """Returns whether a requested graceful close may happen now. It returns False while a WATCH is active, because
@@ -438,6 +459,9 @@ class RedisConnection(ClientSocket):
 
     def check_timeouts(self, now_ns: int) -> None:
         """Enforces the timeouts of a reservation, for closing, for signing in, and for draining while the node stops."""
+        if self._held_back and self.is_open():
+            self._held_back -= 1
+            self._write(QUEUED)
         if self._reservation.size:
             awaits_client = not self._writable or (self._reading and self.client.is_idle())
             transferred = self._transferred_bytes - self.buffered_bytes()

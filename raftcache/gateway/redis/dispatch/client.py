@@ -37,6 +37,7 @@ from raftcache.gateway.redis.execution.pausing import UNPACED_ARGUMENTS_MAX, pau
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
+    QUEUED,
     CommandError,
     EncodedReply,
     encode,
@@ -365,7 +366,7 @@ class RedisClient(ClientState):
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
         yield from self.transaction.queue(call, self.env.gateway.limits.redis_call_bytes_max)
-        self.complete(pending, b"+QUEUED\r\n")
+        self.complete(pending, QUEUED)
         return None
 
     def multi_slot(self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> MultiSlotRequest:

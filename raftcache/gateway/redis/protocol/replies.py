@@ -18,6 +18,7 @@ from raftcache.errors import (
 )
 
 OK: Final = b"+OK\r\n"
+QUEUED: Final = b"+QUEUED\r\n"
 SYNTAX_ERROR: Final = "ERR syntax error"
 SHARDED_HINT: Final = (
     "This database is sharded. A pinned one has no such limit: `raftcache namespace convert redis-N --pinned` makes "

@@ -4,6 +4,7 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
+from raftcache.gateway.redis.connection import LARGE_MULTI_COMMANDS
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, SlowScripts, Wire, assert_nothing_is_held, script
 from tests.framework.nodes.cluster import RecordedRpc
@@ -59,6 +60,26 @@ def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) 
     servers.nodes.heal()
     let_pass(servers, seconds=4)
     assert servers.connect().call("GET later") is None
+
+
+def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
+    """redis-py would time out after 5 s of silence, and send the MULTI again."""
+    servers, count = RedisServers(), LARGE_MULTI_COMMANDS + 100
+    wire, scripts = servers.connect(), SlowScripts(servers)
+    wire.send("MULTI", *["INCR n"] * count, script(b"return 7"), "EXEC")
+    servers.until(lambda: bool(scripts.runs))
+    for _ in range(40):
+        before = len(wire.received)
+        wire.connection.check_timeouts(0)
+        assert b"+QUEUED\r\n" == wire.received[before:]
+    scripts.finish()
+    assert [b"OK", *[b"QUEUED"] * (count + 1), [*range(1, count + 1), 7]] == wire.replies(count + 3)
+
+
+def test_client_that_waits_for_each_reply_of_a_large_multi_gets_it_at_once() -> None:
+    wire = RedisServers().connect()
+    wire.pipeline("MULTI", *["INCR n"] * LARGE_MULTI_COMMANDS)
+    assert [b"QUEUED", b"QUEUED", b"OK"] == [wire.call(each) for each in ("INCR n", "INCR n", "DISCARD")]
 
 
 @pytest.mark.slow
