@@ -64,9 +64,9 @@ def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) 
 
 def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
     """redis-py would time out after 5 s of silence, and send the MULTI again."""
-    servers, count = RedisServers(), LARGE_MULTI_COMMANDS + 100
+    servers, count = RedisServers(), 2 * LARGE_MULTI_COMMANDS + 100
     wire, scripts = servers.connect(), SlowScripts(servers)
-    wire.send("MULTI", *["INCR n"] * count, script(b"return 7"), "EXEC")
+    wire.send("MULTI", *["INCR n"] * count, script("return 7"), "EXEC")
     servers.until(lambda: bool(scripts.runs))
     for _ in range(40):
         before = len(wire.received)
