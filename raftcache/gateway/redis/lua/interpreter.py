@@ -41,6 +41,10 @@ STUCK_NS: Final[int] = 150_000 * NS_PER_MS
 """A script's process is killed if it is silent for this much longer than `redis.script_cpu_ms`. It may have earned 120 s."""
 RUNNING_MAX: Final = 4
 """The most scripts that run at once. Each belongs to a different user, and may use `redis.script_memory_bytes`."""
+PREEMPT_NS: Final[int] = 1_000 * NS_PER_MS
+"""If other users wait, the script that has started last is aborted after this time, and is then retried. So a few users
+with endless scripts do not stop everyone else's, and the earlier scripts still finish.
+"""
 PROCESSES_MAX: Final = 32
 """The most Lua processes of a node. Beyond that, the one that has been idle longest is ended."""
 EXIT_NO_MEMORY: Final = 3
@@ -114,6 +118,9 @@ class LuaInterpreter:
         self._idle: OrderedDict[int, LuaProcess] = OrderedDict()
         """The processes that run no script, by user, the least recently used first."""
         self._running_count = 0
+        self._last_started: ScriptRun | None = None
+        """The script that has started last, until it ends."""
+        self._last_started_ns = 0
 
     def run(self, script: ScriptRun) -> None:
         """Queues a script to run in a later event-loop iteration."""
@@ -165,6 +172,8 @@ class LuaInterpreter:
         if process is not None:
             self._idle[user] = process
         script = queue.popleft()
+        if script is self._last_started:
+            self._last_started = None
         if queue:
             scripts.by_sender.move_to_end(sender)
         else:
@@ -203,7 +212,11 @@ class LuaInterpreter:
             process = self._process_of(script.user)
             scripts.process = process
             self._running_count += 1
+            self._last_started, self._last_started_ns = script, now_ns
             process.send(script.request)
+        elif script is self._last_started and now_ns - self._last_started_ns > PREEMPT_NS:
+            if len(self._users) > self._running_count == RUNNING_MAX:
+                raise Unavailable("the long scripts of several users are running")
         message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":

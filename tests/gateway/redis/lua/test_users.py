@@ -7,7 +7,7 @@ import pytest
 from raftcache.auth.roles import Privilege, Role
 from raftcache.gateway.redis.execution.key_rights import decode_key_rights
 from raftcache.gateway.redis.lua import interpreter
-from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.gateway.redis.lua.interpreter import PREEMPT_NS, RUNNING_MAX, LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.lua.speculation import ScriptGroup
 from raftcache.gateway.redis.state.script_cache import SCRIPT_CACHE_BYTES_MAX, ScriptCache, sha1_hex
 from tests.framework.auth import prefix_role
@@ -138,6 +138,24 @@ def test_a_script_that_runs_long_does_not_hold_up_another_user() -> None:
         lua.turn()
     lua._users[1].process.end()
     assert ([], b":7\r\n") == (slow, quick[0].data)
+
+
+def test_long_scripts_of_several_users_leave_room_for_another() -> None:
+    """Only the one that has started last must give way, with an error that makes its node send it again."""
+    lua, outcomes = new_interpreter(), {user: [] for user in range(RUNNING_MAX + 1)}
+    for user in outcomes:
+        source = b"while true do end" if user < RUNNING_MAX else b"return 7"
+        lua.run(ScriptRun([source, b"2", b"0"], 0, 1 << 62, list, outcomes[user].append, user=user))
+    for _ in range(4 * RUNNING_MAX):
+        lua.turn()
+    assert not any(outcomes.values())
+    lua._clock.monotonic_ns = lambda: PREEMPT_NS + 1
+    while not outcomes[RUNNING_MAX]:
+        lua.turn()
+    for scripts in lua._users.values():
+        scripts.process.end()
+    *earlier, (preempted,), (reply,) = outcomes.values()
+    assert (False, True, b":7\r\n") == (any(earlier), preempted.retryable, reply.data)
 
 
 @pytest.mark.interpreted
