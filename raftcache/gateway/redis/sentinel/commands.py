@@ -52,6 +52,10 @@ class SentinelPort:
                 _command("sentinel|masters", NO_ARGUMENTS, self._masters),
                 _command("sentinel|master", STRING, self._master),
                 _command("sentinel|get-master-addr-by-name", STRING, self._master_address),
+                _command("sentinel|primaries", NO_ARGUMENTS, self._masters),
+                _command("sentinel|primary", STRING, self._master),
+                _command("sentinel|get-primary-addr-by-name", STRING, self._master_address),
+                _command("sentinel|ckquorum", STRING, self._check_quorum),
                 _command("sentinel|sentinels", STRING, self._sentinels),
                 _command("sentinel|replicas", STRING, self._replicas),
                 _command("sentinel|slaves", STRING, self._replicas),
@@ -81,6 +85,10 @@ class SentinelPort:
         if name not in self._names:
             return NULL_ARRAY
         return self._with_master(client, lambda: _host_and_port(self.chooser.master), NULL_ARRAY)
+
+    def _check_quorum(self, client: RedisClient, name: bytes) -> object:
+        self._check_name(name)
+        return self._with_master(client, lambda: "OK", CommandError("NOQUORUM this node knows no master"))
 
     def _with_master(self, client: RedisClient, reply: Callable[[], object], without: object) -> DeferredReply:
         """Replies with `reply()` once the master is confirmed, or with `without` if this node names none."""

@@ -73,6 +73,7 @@ def test_every_way_to_ask_gives_the_same_master(servers: RedisServers) -> None:
     assert [b"8001", b"8003"] == [each[b"port"] for each in wire.call("SENTINEL SENTINELS jobs")]
     assert [[], [b"sentinel", [b"mymaster", b"jobs"]]] == wire.pipeline("SENTINEL REPLICAS jobs", "ROLE")
     assert b"master1:name=jobs,status=ok,address=host:7001" in wire.call("INFO")
+    assert [entry, b"OK"] == wire.pipeline("SENTINEL PRIMARY jobs", "SENTINEL CKQUORUM jobs")
     unknown = "ERR No such master with that name in redis.sentinel_masters"
     assert [None, unknown] == wire.pipeline(ASK + "2", "SENTINEL MASTER other")
 
