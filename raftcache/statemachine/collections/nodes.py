@@ -10,6 +10,8 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
+from raftcache.statemachine.indexes.packed_keys import untracked
+
 ITEM_OVERHEAD_BYTES: Final = 4
 """The bytes that the encoding of a leaf adds to a short key and value."""
 
@@ -68,7 +70,8 @@ class Leaf(TreeNode):
         return leaf
 
     def cut(self, at: int) -> "Leaf":
-        rest = Leaf(self.keys[at:], self.values[at:], 0, self.owner)
+        # The garbage collector would take 90 ms to visit the leaves that a million insertions have made.
+        rest = Leaf(untracked(self.keys[at:]), untracked(self.values[at:]), 0, self.owner)
         rest.size = leaf_bytes(rest.keys, rest.values)
         self.remove(at, len(self.keys))
         return rest
