@@ -32,6 +32,11 @@ GARBAGE_RANGES_MAX: Final = 256
 of its pages are deleted.
 """
 
+SHORT_RANGE_PAGES: Final = 64
+"""The pages of a range up to this length are looked up one by one. A scan passes over the tombstones around its range,
+and scattered deletions make many of both.
+"""
+
 
 class PageDeleter:
     """Deletes pages for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes.
@@ -86,7 +91,7 @@ class PageDeleter:
         """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the page number to resume at, or `hi` if
         done.
         """
-        found = _stored_pages(self._table, prefix, lo, hi, self._pages_left)
+        found = _pages_in(self._table, prefix, lo, hi, self._pages_left)
         self._pages_left -= not found
         for record_key in found:
             self._delete(record_key[DATA_PREFIX_BYTES:])
@@ -103,8 +108,10 @@ class PageDeleter:
             self._table.discard(key, PAGES, ChangeKind.DELETED)
 
 
-def _stored_pages(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:
-    """Returns the record keys of the first `most` stored pages with numbers in `[lo, hi)`."""
+def _pages_in(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:
+    """Returns the record keys of the first `most` pages with numbers in `[lo, hi)` that may be stored."""
+    if hi - lo <= SHORT_RANGE_PAGES:
+        return [data_prefix(PAGES) + page_record_key(prefix, number) for number in range(lo, min(hi, lo + most))]
     first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
     return table.fingerprints.checked_keys(first, end, most)
 
@@ -122,7 +129,7 @@ def garbage_pages(table: KeyTable, garbage_keys: list[bytes], most: int) -> list
         for lo, hi in decode_ranges(garbage.value) if garbage is not None else []:
             if most > 0:
                 try:
-                    pages = _stored_pages(table, parse_page_key(key)[0], lo, hi, most)
+                    pages = _pages_in(table, parse_page_key(key)[0], lo, hi, most)
                     found += pages
                     most -= max(1, len(pages))
                 except NotCached:

@@ -229,6 +229,18 @@ def test_scattered_pages_beyond_one_command_become_garbage() -> None:
     assert [page_record_key(prefix, number) for number in numbers[1::2]] == shard.machine.first_keys(PAGES, 9999)
 
 
+def test_scattered_pages_are_deleted_without_a_scan_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each scan would pass over the tombstones of the pages before, which takes quadratic time."""
+    shard, prefix = HashShard(), page_prefix(SLOT, bytes(16))
+    for number in range(1, 200, 2):
+        shard.machine.table.put_record(page_record_key(prefix, number), PAGES, b"page")
+    PageDeleter(shard.machine.table, 0).free(prefix, list(range(1, 200, 2)))
+    garbage_keys = shard.machine.first_keys(GARBAGE, 9)
+    monkeypatch.setattr(shard.machine.table.fingerprints, "checked_keys", None)
+    shard.one(CollectGarbage(TERM, garbage_keys, 4096))
+    assert (0, 0) == (shard.machine.keys_in(PAGES), shard.machine.keys_in(GARBAGE))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
 def test_replicas_agree_whenever_they_flush_or_restart(seed: int) -> None:
