@@ -77,6 +77,7 @@ def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
 
 
 def test_client_that_waits_for_each_reply_of_a_large_multi_gets_it_at_once() -> None:
+    """It would never send the next command otherwise."""
     wire = RedisServers().connect()
     wire.pipeline("MULTI", *["INCR n"] * LARGE_MULTI_COMMANDS)
     assert [b"QUEUED", b"QUEUED", b"OK"] == [wire.call(each) for each in ("INCR n", "INCR n", "DISCARD")]
