@@ -21,6 +21,7 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     Only settings that were left at their default shrink, except for the memtable and the size of a value, a reply or a
     Redis call. A value takes up to 16 times its size while it is written, and that must fit into the reserve of memory.
     The limit on requests in flight allows for each taking about three times its size, and holds two replies or calls.
+    If the operator has lowered it, the default size of a call follows.
     No setting goes below what `config.validation` requires. Whole MiB keep the limits of similar machines equal.
     """
 
@@ -33,7 +34,13 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     transaction = fit(limits.transaction_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=value + MIB)
     batch = fit(limits.batch_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=max(transaction, value + MIB))
     in_flight = fit(limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16)
-    call = fit(limits.redis_call_bytes_max, LimitsSection().redis_call_bytes_max, part=16)
+    call_default = LimitsSection().redis_call_bytes_max
+    call = fit(limits.redis_call_bytes_max, call_default, part=16)
+    if (
+        limits.in_flight_bytes_max != LimitsSection().in_flight_bytes_max
+        and limits.redis_call_bytes_max == call_default
+    ):
+        call = min(call, max(in_flight // 2, transaction))
     reply, call = min(reply, memory_bytes // 8), min(call, memory_bytes // 8)
     memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)
     script = fit(config.redis.script_memory_bytes, RedisSection().script_memory_bytes, part=8, least=64 * MIB)

@@ -124,6 +124,12 @@ def test_memory_for_requests_holds_two_of_the_largest_responses() -> None:
     assert 2 * GIB == fit_to_memory(config, 8 * GIB).limits.in_flight_bytes_max
 
 
+def test_lowered_memory_for_requests_holds() -> None:
+    """It would otherwise be raised again, without a word, to hold two Redis calls of the default size."""
+    limits = fit_to_memory(load(flags={"limits.in_flight_bytes_max": "64MiB"}), 8 * GIB).limits
+    assert (64 * MIB, 32 * MIB) == (limits.in_flight_bytes_max, limits.redis_call_bytes_max)
+
+
 def test_a_raised_limit_admits_no_call_that_would_exhaust_the_memory() -> None:
     """The memory for requests rises with these limits, so it would otherwise bound nothing."""
     config = load(flags={"limits.batch_reply_bytes_max": "1GiB", "limits.redis_call_bytes_max": "4GiB"})
