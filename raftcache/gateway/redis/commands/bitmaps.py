@@ -13,6 +13,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.strings import StringParts
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
@@ -163,20 +164,22 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
     if operation == b"NOT" and len(sources) > 1:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
     strings = {key: StringParts(view, view.look_up(key)) for key in sources}
-    size = max([each.length() for each in strings.values()])
+    lengths = {key: strings[key].length() for key in paced(sources)}
+    size = max(lengths.values())
     if not size:
         view.delete(target)
         return 0
     # Each string is used once, and only up to its end, so that the time is linear in the bytes that are read.
-    operands = [strings[key] for key, count in Counter(sources).items() if operation != b"XOR" or count % 2]
+    operands = [key for key, count in Counter(sources).items() if operation != b"XOR" or count % 2]
+    operands.sort(key=lengths.__getitem__)
     result = StringParts(view, None)
     result.write(size, b"")
     for lo in range(0, size, PIECE_BYTES):
-        operands = sorted([each for each in operands if each.length() > lo], key=lambda each: each.length())
+        operands = [key for key in operands if lengths[key] > lo]
         if not operands or (operation == b"AND" and len(operands) < len(strings)):
             break
         length = min(PIECE_BYTES, size - lo)
-        numbers = (int.from_bytes(each.read(lo, lo + length), "little") for each in operands)
+        numbers = (int.from_bytes(strings[key].read(lo, lo + length), "little") for key in paced(operands))
         if operation == b"NOT":
             number = next(numbers) ^ ((1 << 8 * length) - 1)
         else:
