@@ -51,7 +51,7 @@ CALLS_MAX = 1_200_000 // SCALE
 """In one step. `benchmarks/cpu/request_costs.py` measures the CPU time of steps at full size."""
 TURN_US = 2
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
-SCRIPT_ARGUMENTS = 320
+SCRIPT_ARGUMENTS = 480
 """Reduced by less than `SCALE`. Their product with the size of a value must still exceed the bound on memory."""
 
 SCALED = {

@@ -11,7 +11,6 @@ from hpack import HPACKError
 
 from raftcache import formats
 from raftcache.gateway.grpc.server import http2_calls
-from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.protocol import parser
 from raftcache.net.http2 import frames, grpc_timeout, grpc_wire, hpack, huffman, sender
@@ -149,10 +148,6 @@ def _learns_any_answer(self: Http2ClientConnection, head: hpack.HeaderList, trai
 _LEARN = Http2ClientConnection._learn_pattern
 
 
-def _keeps_what_it_promised(self: GrpcConnection, call: http2_calls.Http2Call) -> None:
-    call.reserved_bytes = 0
-
-
 def _discards_and_still_counts(self: sender.Http2Sender, stream: Http2Stream) -> None:
     stream.queue = deque()
     stream.local_ended = True
@@ -193,7 +188,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     ),
     "padding that does not count": ("peer", Http2ServerConnection, "_on_data", _forgets_padding),
     "windows that settings do not move": ("peer", sender.Http2Sender, "on_initial_window", _nothing),
-    "reserved bytes that are never given back": ("server", GrpcConnection, "release", _keeps_what_it_promised),
+    "reserved bytes that are never given back": ("server", http2_calls.Http2Call, "release_reservation", _nothing),
     "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),

@@ -62,6 +62,7 @@ def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) 
     assert servers.connect().call("GET later") is None
 
 
+@pytest.mark.interpreted
 def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
     """redis-py would time out after 5 s of silence, and send the MULTI again."""
     servers, count = RedisServers(), 2 * LARGE_MULTI_COMMANDS + 100

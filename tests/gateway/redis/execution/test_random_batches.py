@@ -162,12 +162,12 @@ def only_the_first_stamp_is_kept(patch: pytest.MonkeyPatch) -> None:
 def refused_call_leaves_its_writes(patch: pytest.MonkeyPatch) -> None:
     """A call's writes join the batch although it has failed."""
 
-    def respond(self: RunningCall, outcome: object) -> None:
+    def respond(self: RunningCall, outcome: object, **options: bool) -> None:
         if self.view is not None and self.call.stamp is not None:
             self.view._batch.stored.update(self.view._stored)
             self.view._batch.changed.update(self.view._changed)
             self.view._batch.written.update(self.view._written)
-        original(self, outcome)
+        original(self, outcome, **options)
 
     original = RunningCall.respond
     patch.setattr(RunningCall, "respond", respond)
