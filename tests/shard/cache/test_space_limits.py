@@ -416,6 +416,7 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
             "limits.memory_bytes_max": "256MiB",
             "limits.in_flight_bytes_max": "16MiB",
             "limits.batch_reply_bytes_max": "8MiB",
+            "limits.value_bytes_max": "1MiB",
         }
     key_bytes, value_bytes_max = (400, 300) if resource == "memory" else (16, 200_000)
     draw, cluster = random.Random(1), Cluster(tmp_path, nodes=1, shards=1, settings=settings)
