@@ -86,6 +86,10 @@ TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
+SHORT_TURN_DIVISOR: Final = 5
+"""A long command or commit continues with this fraction of the time budget, because a short call that comes meanwhile
+needs about ten iterations of the event loop.
+"""
 LINK_POLL_SECONDS: Final = 0.02
 """The time between two checks of a congested link. At 1 Gbit/s it sends 2.5 MB meanwhile."""
 
@@ -106,7 +110,11 @@ class CallExecutor:
         """The executor calls `schedule` when it has work. The owner must then call `turn`, which works for about
         `redis.turn_us` at most, and afterwards `submit`.
         """
-        self._budget = TimeBudget(gateway.clock, settings.turn_ns)
+        self._whole_budget = TimeBudget(gateway.clock, settings.turn_ns)
+        self._short_budget = TimeBudget(gateway.clock, settings.turn_ns // SHORT_TURN_DIVISOR)
+        self._budget = self._whole_budget
+        self._has_paused = False
+        """Whether a long command or commit has spent the budget of this event-loop iteration."""
         self._timeout_ns: int = settings.deadline_ns
         self._gateway = gateway
         self._node = node
@@ -228,7 +236,8 @@ class CallExecutor:
         """Advances the batches that are due, for as long as this event-loop iteration has time."""
         while self._granted:
             self._granted.pop(0)()
-        self._turn_bytes = 0
+        self._budget = self._short_budget if self._has_paused else self._whole_budget
+        self._turn_bytes, self._has_paused = 0, False
         self._budget.restart()
         for position in range(len(self._due)):
             if position and self._is_turn_over():
@@ -365,6 +374,7 @@ class CallExecutor:
                 continue
             batch.operations = operations if operation is None or isinstance(operation, CommitPart) else None
             if operation is None:
+                self._has_paused = True
                 self._make_due(batch)
                 return
             if batch.operations is None and (early_ns := batch.time_left_ns(self._gateway.clock.monotonic_ns())) > 0:
@@ -431,7 +441,10 @@ class CallExecutor:
     def _run_steps(self, run: RunningCall, view: SlotView, steps: SteppedReply) -> bool:
         """Continues a long command until it ends, is suspended or has spent the turn. Returns whether it has ended."""
         while (reply := steps.step()) is steps:
-            if view.is_suspended or self._budget.spent():
+            if view.is_suspended:
+                return False
+            if self._budget.spent():
+                self._has_paused = True
                 return False
         run.steps = None
         run.add_reply(reply)

@@ -262,3 +262,16 @@ def test_a_write_may_meet_the_keys_of_a_read_that_has_lost_its_latch() -> None:
     servers.until(lambda: read.has_ended)
     executor._make_due(write)
     assert [1] * 101 == writer.replies(103)[-1]
+
+
+def test_long_command_continues_in_short_turns() -> None:
+    """A short call needs about ten turns, and would otherwise wait for a whole time budget in each."""
+    servers = RedisServers(1, settings=PAUSING)
+    wire, node = client_of(servers, 0), servers.nodes[1]
+    executor, budgets = servers.by_node[node]._executor, []
+    wire.send([b"SADD", b"members", *[b"%d" % number for number in range(5_000)]])
+    while node.scheduler.step():
+        budgets.append(executor._budget)
+    assert [5_000] == wire.replies(1)
+    assert budgets.count(executor._short_budget) > len(budgets) // 4
+    assert (b"PONG", executor._whole_budget) == (wire.call("PING"), executor._budget)
