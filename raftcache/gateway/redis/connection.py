@@ -61,7 +61,7 @@ UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
 UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
 LARGE_MULTI_COMMANDS: Final = 1024
-"""From this many commands on, a MULTI's QUEUED replies are held back, up to as many. They last for four minutes."""
+"""A MULTI with this many commands is large. As many QUEUED replies are held back, which last for four minutes."""
 KEEPALIVE_PROBES: Final = 4
 TCP_ESTABLISHED: Final = b"\x01"
 LAST_READS_MAX: Final = 128
@@ -458,7 +458,7 @@ class RedisConnection(ClientSocket):
         self._quit_with(CommandError("ERR max number of clients reached"))
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Enforces the timeouts of a reservation, for closing, for signing in, and for draining while the node stops."""
+        """Writes one held-back reply, and enforces the timeouts of a reservation, closing, signing in and draining."""
         if self._held_back and self.is_open():
             self._held_back -= 1
             self._write(QUEUED)

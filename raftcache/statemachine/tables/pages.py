@@ -109,7 +109,7 @@ class PageDeleter:
 
 
 def _pages_in(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:
-    """Returns the record keys of the first `most` pages with numbers in `[lo, hi)` that may be stored."""
+    """Returns the record keys of the first `most` pages in `[lo, hi)`. A short range includes absent pages."""
     if hi - lo <= SHORT_RANGE_PAGES:
         return [data_prefix(PAGES) + page_record_key(prefix, number) for number in range(lo, min(hi, lo + most))]
     first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]

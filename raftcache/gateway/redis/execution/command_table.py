@@ -390,7 +390,7 @@ def _run(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> 
 
 
 def check_step_arguments(what: str, count: int, limits: LimitsSection) -> None:
-    """Raises `CommandError` if `count` arguments are too many for one step. The limit grows with that on work."""
+    """Raises `CommandError` if `count` arguments are too many for one step, given `limits.redis_call_work_max`."""
     count_max = STEP_ARGUMENTS_MAX * max(1, limits.redis_call_work_max // _DEFAULT_WORK_MAX)
     if count > count_max:
         raise refusal(f"ERR {what} may have at most {count_max} arguments (limits.redis_call_work_max)")

@@ -46,7 +46,7 @@ class LeaderCall:
     deadline_ns: Local[int] = 0
     """When the call has waited too long. It moves on as the call makes progress."""
     from_node: Local[int] = 0
-    """The node to which the response goes, or 0."""
+    """The node that has sent the call, or 0 if the call has come by no RPC."""
 
     def owner(self) -> int:
         """Returns the id of the user, or without access control a negative number that stands for the namespace."""

@@ -209,7 +209,7 @@ class RespParser:
 
 
 def hide_from_collector(arguments: list[bytes], count: int) -> list[bytes]:
-    """Returns `arguments`, which has or will have `count` items. The garbage collector takes 50 ms to visit a million."""
+    """Returns `arguments`, untracked if its final `count` is large. The collector takes 50 ms to visit a million."""
     return untracked(arguments) if count > STEP_ARGUMENTS else arguments
 
 
