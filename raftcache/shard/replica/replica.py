@@ -436,6 +436,8 @@ class Replica:
         work_bytes = RECORD_WORK_BYTES + machine.table.work_bytes - before_bytes
         budget.charge(work_bytes)
         self._entry_work_bytes += work_bytes
+        if self._entry_work_bytes > STEPS_PER_TURN * self._step_bytes:
+            self.staleness.on_long_entry()
         self.commands_applied += sum([result.count if type(result) is PutManyResult else 1 for result in results])
         if machine.table.evicted or machine.table.expired:
             self._count_removals(machine, entry)

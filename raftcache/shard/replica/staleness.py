@@ -48,6 +48,8 @@ class Staleness:
         """
         self._older_target = self._target
         """A former `_target`, which is kept until it is reached. Under load, a slow replica never reaches the latest."""
+        self._in_long_entry_ns: int | None = None
+        """When the replica, busy with a long entry, last heard from a leader. See `on_long_entry`."""
         self._running_ns = 0
         """When the process was last seen running."""
         self.unsure_after_pause = False
@@ -77,6 +79,14 @@ class Staleness:
             # A replica that is far behind must not make its node ready.
             if at_ns and (self.caught_up_ns is not None or self._target[2] - at_ns <= self._pause_ns):
                 self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
+
+    def on_long_entry(self) -> None:
+        """Records progress in a long entry: one with more work than a turn allows. A replica that kept up until then
+        does not lag while it makes such progress and hears from a leader.
+        """
+        now_ns = self._running_ns
+        if self.lag_ns(now_ns) <= self._pause_ns and not self.unsure_after_pause:
+            self._in_long_entry_ns = now_ns if self._raft.role is RaftRole.LEADER else self._target[2]
 
     def tick(self, now_ns: int) -> None:
         """Updates `caught_up_ns`. If the process was paused, it requests one read index at a time, to learn whether the
@@ -108,6 +118,11 @@ class Staleness:
             return (now_ns - self._quiesced_caught_up_ns()) // NS_PER_MS
         self._refresh(now_ns)
         return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // NS_PER_MS
+
+    def lag_ns(self, now_ns: int) -> int:
+        """Returns the age, but without the time for a long entry, which no other replica could have saved."""
+        age_ns = self.age_ms(now_ns) * NS_PER_MS
+        return age_ns if self._in_long_entry_ns is None else min(age_ns, now_ns - self._in_long_entry_ns)
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
         """Suspends tracking when a caught-up replica quiesces. Until `unquiesce`, the callback `caught_up_ns` says when

@@ -10,7 +10,7 @@ Rules of this file:
   created begins no earlier than the parent's last revision;
 - after each event-loop iteration, all histories together are trimmed to `watch_history_bytes`. The largest is trimmed
   first, so a busy shard does not displace a quiet one's changes;
-- large chunks get room for three of the largest values on top, so that overwriting one ends no watcher.
+- large changes get room for three of the largest values on top, so that overwriting one ends no watcher.
 """
 
 from bisect import bisect_right
@@ -18,7 +18,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
 from raftcache.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -33,8 +32,8 @@ CHANGE_OVERHEAD_BYTES: Final = 200
 """The memory that a change takes besides its key and records: six list items, three `bytes` headers and an `int`."""
 CHUNK_BYTES: Final = 64 << 10
 """The size of the chunks in which a history is stored, and dropped."""
-LARGE_CHUNK_BYTES: Final = 2 << 20
-"""The size from which a chunk is large. Only large values or commits make one."""
+LARGE_STEP_BYTES: Final = 2 << 20
+"""The size from which the changes of one step of apply are *large*. So are those of a commit that takes several."""
 PAGE_BYTES: Final = 128 << 10
 """The size of a page of changes, which is exceeded only to complete a revision. It holds some 300 small changes, which
 take about a millisecond to encode.
@@ -80,11 +79,12 @@ class WatchHistory:
         self._revision: int = machine.revision
         self.held_bytes = 0
         self.large_bytes = 0
-        """The part of `held_bytes` that lies in large chunks."""
+        """The part of `held_bytes` that large changes take."""
         self._chunks: list[ChangeList] = []
         """The changes, oldest first.
         Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
         """
+        self._large_bytes_by_chunk: list[int] = []
 
     @property
     def floor(self) -> int:
@@ -112,23 +112,28 @@ class WatchHistory:
             return 0
         if changes.lacks_records:
             # Watchers must not be told that a key was absent before. They get `Compacted`, as if the history had been trimmed.
-            dropped, self.held_bytes, self.large_bytes, self._chunks = self.held_bytes, 0, 0, []
+            dropped, self.held_bytes, self.large_bytes = self.held_bytes, 0, 0
+            self._chunks, self._large_bytes_by_chunk = [], []
             self._floor = self._revision = changes.revisions[-1]
             return -dropped
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
             self._chunks.append(ChangeList())
+            self._large_bytes_by_chunk.append(0)
         self._chunks[-1].extend(changes)
         self._revision = changes.revisions[-1]
-        self.held_bytes += _bytes_of(changes)
-        self.large_bytes += _large_bytes_of(self._chunks[-1])
-        return _bytes_of(changes)
+        size = _bytes_of(changes)
+        self.held_bytes += size
+        if changes.data_bytes >= LARGE_STEP_BYTES or self.machine.mid_command:
+            self.large_bytes += size
+            self._large_bytes_by_chunk[-1] += size
+        return size
 
     def drop_oldest(self) -> int:
         """Drops the oldest chunk of changes, and returns the bytes that this frees."""
         chunk = self._chunks.pop(0)
         self._floor = chunk.revisions[-1]
         self.held_bytes -= _bytes_of(chunk)
-        self.large_bytes -= _large_bytes_of(chunk)
+        self.large_bytes -= self._large_bytes_by_chunk.pop(0)
         return _bytes_of(chunk)
 
     def page(self, after: int, *, through_max: int = 0, pages: int = 1) -> HistoryPage:
@@ -219,7 +224,7 @@ class WatchHistories:
         machine.subscribe(on_changes)
 
     def current(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the shard's history if it has the newest changes: a replica runs here, is open, and has been caught
+        """Returns the shard's history if it has the newest changes: a replica runs here, is open, and has kept
         up with a leader within an election timeout. Otherwise it returns None.
         """
         history = self.running(shard)
@@ -239,10 +244,10 @@ class WatchHistories:
         return self._by_shard.get(shard)
 
     def age_ns(self, shard: ShardId) -> int:
-        """Returns how long ago the shard's local replica was last known to have all committed writes."""
+        """Returns how long ago the shard's local replica was last known to keep up with a leader."""
         replica = self._registry.local(shard)
         assert replica is not None, f"shard {shard} has no replica here"
-        return replica.staleness.age_ms(self._clock.monotonic_ns()) * NS_PER_MS
+        return replica.staleness.lag_ns(self._clock.monotonic_ns())
 
     def trim(self) -> None:
         """Drops the oldest changes of the largest histories until all fit into `watch_history_bytes`."""
@@ -268,10 +273,6 @@ class WatchHistories:
 def change_bytes(change: Change) -> int:
     """Returns the size in bytes of a change: its key plus the stored records from before and after the change."""
     return len(change.key) + len(change.old or b"") + len(change.new or b"")
-
-
-def _large_bytes_of(chunk: ChangeList) -> int:
-    return chunk.data_bytes if chunk.data_bytes >= LARGE_CHUNK_BYTES else 0
 
 
 def _bytes_of(changes: ChangeList) -> int:

@@ -5,7 +5,8 @@
 Rules of this file:
 - "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers of a
   shard share one read;
-- no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`;
+- no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`.
+  The time in which a replica applies a long entry does not count, because its changes would outrun a new watcher;
 - a watcher's cursors are in the shards that own its slots now. When a split closes one, cursors in the two new shards
   continue from the same revision, and the sink notices nothing;
 - an exception in a sink ends that sink's watcher, and nothing else;

@@ -8,7 +8,7 @@ import pytest
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.shard.rpc.messages import FETCH_HISTORY, HistoryPiece
-from raftcache.shard.watch.history import CHUNK_BYTES, LARGE_CHUNK_BYTES, PAGE_BYTES, HistoryPage
+from raftcache.shard.watch.history import CHUNK_BYTES, LARGE_STEP_BYTES, PAGE_BYTES, HistoryPage
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Put
@@ -151,7 +151,7 @@ def test_a_malformed_page_is_fetched_again_from_another_node(data: bytes) -> Non
 def test_large_values_are_watched_although_they_exceed_the_history() -> None:
     """They get room on top of it, which small changes do not."""
     nodes = cluster(watch_history_bytes=CHUNK_BYTES)
-    keys = put_many(nodes, 2, LARGE_CHUNK_BYTES)
+    keys = put_many(nodes, 2, LARGE_STEP_BYTES)
     start = WatchPosition(77, [(0, SLOT_COUNT, 0)]).encode()
     assert keys == watching(nodes[LEADER], position=start).keys()
     put_many(nodes, 4, CHUNK_BYTES // 2)

@@ -15,6 +15,7 @@ from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
+from raftcache.shard.watch.history import CHUNK_BYTES
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESPACES, PAGES
 from raftcache.statemachine.model.slots import pinned_slot
@@ -343,3 +344,13 @@ def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
     with patch.object(leader.scheduler, "step", measured_step):
         assert len(keys) == wire.call([b"DEL", *keys])
     assert [False, True] == [each is not None for each in flushed]
+
+
+def test_a_large_commit_does_not_displace_the_watch_history() -> None:
+    """It gets the room of large values, so a watcher that was away can still resume."""
+    servers = RedisServers(1, kind="pinned", limits=TINY, apply_bytes_per_turn=1, watch_history_bytes=CHUNK_BYTES)
+    pairs = [word for number in range(1_000) for word in (b"key:%d" % number, b"v")]
+    assert b"OK" == servers.connect(servers.nodes.lead()).call([b"MSET", *pairs])
+    history = servers.nodes.lead().engine.watches.histories.of(SHARD)
+    assert history is not None
+    assert (0, True) == (history.floor, history.held_bytes > 2 * CHUNK_BYTES)
