@@ -48,6 +48,7 @@ from raftcache.statemachine.model.layout import (
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
     HAS_LIFETIME,
+    HASH_BYTES,
     LARGE_RECORD_BYTES,
     LONG_KEY,
     RECORD_BYTES_MIN,
@@ -66,6 +67,7 @@ from raftcache.statemachine.model.layout import (
     namespace_of,
     seal_large,
     slot_of_record,
+    value_offset,
 )
 from raftcache.statemachine.model.lease_records import (
     LEASES,
@@ -617,6 +619,17 @@ class KeyTable:
         self._replace(
             kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
         )
+
+    def discard_page(self, key: bytes) -> int:
+        """Removes a page if it is stored, and returns its bytes. It reads the page only once, and raises as `discard`."""
+        record_key = data_prefix(PAGES) + key
+        old = self._verified_record(record_key)
+        self.work_bytes += RECORD_WORK_BYTES + len(old or b"")
+        if old is None:
+            self.fingerprints.check_absent(record_key)
+            return 0
+        self._replace(ChangeKind.DELETED, PAGES, key, record_key, slot_in(PAGES, key), old, None)
+        return len(old) - value_offset(old) - HASH_BYTES
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
         """Removes the stored `keys`, of any slots, at one new revision. Each must have a record and be listed once.

@@ -102,10 +102,7 @@ class PageDeleter:
     def _delete(self, key: bytes) -> None:
         """Deletes the page under `key` if it is stored, and counts it against the command's limits."""
         self._pages_left -= 1
-        page = self._table.stored(key, PAGES)
-        if page is not None:
-            self._bytes_left -= len(page.value)
-            self._table.discard(key, PAGES, ChangeKind.DELETED)
+        self._bytes_left -= self._table.discard_page(key)
 
 
 def _pages_in(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:
