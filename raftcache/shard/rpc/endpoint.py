@@ -92,7 +92,18 @@ class RpcEndpoint:
             except RaftCacheError as error:
                 on_response(error)
             return
-        payload, on_reply = rpc.request.encode(request), partial(self._on_reply, node, rpc, on_response)
+        self.call_encoded(node, rpc, rpc.request.encode(request), on_response, deadline_ns)
+
+    def call_encoded(
+        self,
+        node: NodeId,
+        rpc: Rpc[RequestT, ResponseT],
+        payload: bytes,
+        on_response: OnResponse[ResponseT],
+        deadline_ns: int | None = None,
+    ) -> None:
+        """Like `call`, for a request that the caller has encoded once for several nodes."""
+        on_reply = partial(self._on_reply, node, rpc, on_response)
         if node == self._node:
             self.on_request(node, rpc.number, payload, on_reply)
         else:

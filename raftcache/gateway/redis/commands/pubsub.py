@@ -131,7 +131,8 @@ def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
 
 def _publish(client: RedisClient, channel: bytes, message: bytes, kind: bytes) -> object:
     """Runs PUBLISH or SPUBLISH outside a script. The deferred reply is the number of receivers on all nodes."""
-    return DeferredReply(partial(client.services.pubsub.publish, [pack([kind, channel, message])]))
+    user = client.access.permissions.user_id
+    return DeferredReply(partial(client.services.pubsub.publish, user, [pack([kind, channel, message])]))
 
 
 def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
@@ -167,7 +168,7 @@ def _query_subscribers(
         if client.mode == "cluster":
             env.rpc.call(env.node_id, COUNT_SUBSCRIBERS, query, partial(on_counted_here, done))
         else:
-            client.services.pubsub.nodes.query(COUNT_SUBSCRIBERS, query, partial(add_up, done))
+            client.services.pubsub.nodes.query(COUNT_SUBSCRIBERS, query, permissions.user_id, partial(add_up, done))
 
     return DeferredReply(count)
 

@@ -409,11 +409,11 @@ class RedisClient(ClientState):
         """Continues the commands whose turn has come. A PUBLISH need not wait for the reply to another."""
         if not self._waiting_count:
             return
-        is_publishing, nodes = False, self.services.pubsub.nodes
+        is_publishing, nodes, user = False, self.services.pubsub.nodes, self.access.permissions.user_id
         for pending in self._pending.copy():
             resume = pending.resume
             if resume is not None:
-                if is_publishing and not (pending.is_publish and nodes.has_capacity_for(pending.request_bytes)):
+                if is_publishing and not (pending.is_publish and nodes.has_capacity_for(user, pending.request_bytes)):
                     return
                 pending.resume = None
                 self._waiting_count -= 1

@@ -264,7 +264,7 @@ class LeaderCallSender(Sender):
         if result.forbidden:
             context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
         if result.messages:
-            context.services.pubsub.publish_in_background(result.messages)
+            context.services.pubsub.publish_in_background(request.client.access.call_user, result.messages)
         if context.tracking and result.ttl_ms:
             context.tracker.on_ttl_read(request.client, request.commands, result.ttl_ms)
         if result.wait_hint is not None:

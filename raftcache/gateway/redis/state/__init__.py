@@ -11,7 +11,9 @@ Of the node:
 - `services`: bundles the four services below for the commands.
 - `databases`: maps Redis databases to namespaces.
 - `subscriptions`: pub/sub subscriptions and the delivery of messages.
+- `delivery_queue`: the messages of one user that wait for delivery.
 - `subscriber_nodes`: leases that tell which nodes may have subscribers.
+- `send_window`: the users' shares of the pub/sub requests to one node.
 - `notifications`: keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.

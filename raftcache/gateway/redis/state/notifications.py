@@ -24,6 +24,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.subscriptions import PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.shares import NO_OWNER
 from raftcache.statemachine.collections.collection import events_of_root
 from raftcache.statemachine.model.collection_records import root_head_of
 from raftcache.statemachine.model.results import ValueType
@@ -172,7 +173,7 @@ class KeyspaceNotifier:
                     size += EVENT_BYTES + len(change.key)
         if found:
             self._queued_bytes += size
-            self._pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))
+            self._pubsub.queue_of(NO_OWNER).add(self._deliver(found, flags), size, partial(self._on_delivered, size))
 
     def _deliver(self, events: list[tuple[int, bytes, bytes]], flags: str) -> Steps:
         """Publishes each `(database, key, event)` on the keyspace and keyevent channels that `flags` enable."""

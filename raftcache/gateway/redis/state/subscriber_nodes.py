@@ -24,9 +24,11 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.send_window import SendWindow
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shares import Resource
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
 RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
@@ -43,7 +45,7 @@ TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 PIPELINED_MIN: Final = 16
 PIPELINED_MAX: Final = 128
 PIPELINED_BYTES_MAX: Final = 32 << 10
-"""Pipelined messages take only a small part of the requests and bytes that a link between nodes has in flight."""
+"""A client's larger message waits for the reply to the one before it, so that its timeout does not begin earlier."""
 
 _NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
 
@@ -52,10 +54,22 @@ class _NodesRequest:
     """A message for all nodes with subscribers, and their responses so far."""
 
     def __init__(
-        self, rpc: Rpc[Any, Any], message: object, done: OnResponse[list[Any]], begun_ns: int, *, is_query: bool
+        self,
+        rpc: Rpc[Any, Any],
+        message: object,
+        user: int,
+        size: int,
+        done: OnResponse[list[Any]],
+        begun_ns: int,
+        *,
+        is_query: bool,
     ) -> None:
         self.rpc = rpc
         self.message = message
+        self.payload = b""
+        """The encoded message, once another node has needed it."""
+        self.user = user
+        self.size = size
         self.done = done
         self.begun_ns = begun_ns
         self.is_query = is_query
@@ -64,6 +78,7 @@ class _NodesRequest:
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
         self.in_flight: set[NodeId] = set()
+        """The nodes to which it is sent, or for which it waits in a `SendWindow`."""
 
 
 class SubscriberNodes:
@@ -92,8 +107,10 @@ class SubscriberNodes:
         self._announced_ns: dict[NodeId, int] = {}
         """When each holder last announced itself here."""
         self._requests: dict[_NodesRequest, None] = {}
-        self._window = PIPELINED_MIN
-        """The limit on pipelined messages. It grows only while responses are prompt: each may have many receivers."""
+        self._requests_by_user: Resource = Resource()
+        self._windows: dict[NodeId, SendWindow] = {}
+        self._pipelined_max = PIPELINED_MIN
+        """The limit on a user's pipelined messages. It grows only while responses are prompt: each may have many receivers."""
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
         env.rpc.serve(ANNOUNCE_SUBSCRIBERS, self._on_announcement)
@@ -182,22 +199,26 @@ class SubscriberNodes:
 
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
-    def query(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
+    def query(
+        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, done: OnResponse[list[ResponseT]]
+    ) -> None:
         """Sends the read-only `message` to all nodes with subscribers. `done` gets their responses, or `Unavailable`.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._start(_NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=True))
+        self._start(_NodesRequest(rpc, message, user, 0, done, self._clock.monotonic_ns(), is_query=True))
 
-    def send_once(self, rpc: Rpc[RequestT, ResponseT], message: RequestT, done: OnResponse[list[ResponseT]]) -> None:
-        """Like `query`, but sends `message` before it returns and never again, so each node gets messages in order. A
-        timeout or an overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
+    def send_once(
+        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
+    ) -> None:
+        """Like `query`, but never sends `message` of `size` bytes again, so each node gets a user's messages in order.
+        A timeout or an overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
         """
-        self._start(_NodesRequest(rpc, message, done, self._clock.monotonic_ns(), is_query=False))
+        self._start(_NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=False))
 
-    def has_capacity_for(self, size: int) -> bool:
-        """Returns whether a client that has a message in flight may send another of `size` bytes."""
-        return len(self._requests) < self._window and size <= PIPELINED_BYTES_MAX
+    def has_capacity_for(self, user: int, size: int) -> bool:
+        """Returns whether a client of `user` that has a message in flight may send another of `size` bytes."""
+        return self._requests_by_user.share_of(user).held < self._pipelined_max and size <= PIPELINED_BYTES_MAX
 
     def _start(self, request: _NodesRequest) -> None:
         nodes = self._env.node.require_engine().metadata.nodes
@@ -206,6 +227,7 @@ class SubscriberNodes:
         elif not request.is_query:
             request.missing = {*nodes, self._env.node_id}
         self._requests[request] = None
+        self._requests_by_user.share_of(request.user).add(1)
         self._send(request)
         if request.begun_ns >= self._list_due_ns:
             self._request_list(request.begun_ns)
@@ -214,18 +236,34 @@ class SubscriberNodes:
     def _send(self, request: _NodesRequest) -> None:
         for node in sorted(request.missing - request.in_flight):
             request.in_flight.add(node)
-            on_response = partial(self._on_response, request, node)
-            self._env.rpc.call(node, request.rpc, request.message, on_response, request.begun_ns + TIMEOUT_NS)
+            if node not in self._windows:
+                self._windows[node] = SendWindow(self._env.gateway.limits.in_flight_bytes_max)
+            self._windows[node].add(request.user, request.size, partial(self._call, request, node))
+
+    def _call(self, request: _NodesRequest, node: NodeId) -> None:
+        """Sends `request` to `node`, unless that has become needless while it waited."""
+        rpc, on_response = request.rpc, partial(self._on_response, request, node)
+        if request not in self._requests or node not in request.missing:
+            self._release(request, node)
+        elif node == self._env.node_id:
+            self._env.rpc.call(node, rpc, request.message, on_response)
+        else:
+            request.payload = request.payload or rpc.request.encode(request.message)
+            self._env.rpc.call_encoded(node, rpc, request.payload, on_response)
+
+    def _release(self, request: _NodesRequest, node: NodeId) -> None:
+        request.in_flight.discard(node)
+        self._windows[node].release(request.user, request.size)
 
     def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
-        request.in_flight.discard(node)
+        self._release(request, node)
         if not isinstance(outcome, RaftCacheError):
             request.responses[node] = outcome
         elif request.is_query or not outcome.definite:
             return
         elif isinstance(outcome, Overloaded) and node in request.missing and request in self._requests:
-            del self._requests[request]
-            request.done(OutcomeUnknown(f"the subscribers on node {node} have missed the message: {outcome.message}"))
+            reason = f"the subscribers on node {node} have missed the message: {outcome.message}"
+            self._end(request, OutcomeUnknown(reason))
         request.missing.discard(node)
         self._maybe_finish(request)
 
@@ -252,19 +290,22 @@ class SubscriberNodes:
 
     def _maybe_finish(self, request: _NodesRequest) -> None:
         if not request.missing and request in self._requests:
-            del self._requests[request]
             is_prompt = self._clock.monotonic_ns() - request.begun_ns < TIMEOUT_NS // 10
-            self._window = min(self._window + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
-            request.message = None  # A silent node's RPC keeps the request until its deadline.
-            request.done(list(request.responses.values()))
+            self._pipelined_max = min(self._pipelined_max + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
+            self._end(request, list(request.responses.values()))
 
     def _fail(self, request: _NodesRequest) -> None:
         """Fails a request that has timed out."""
-        del self._requests[request]
         reason = _NO_MAJORITY
         if request.missing:
             reason = f"node {min(request.missing)} may have subscribers, and does not respond: see `raftcache status`"
-        request.done(Unavailable(reason) if request.is_query else OutcomeUnknown(reason))
+        self._end(request, Unavailable(reason) if request.is_query else OutcomeUnknown(reason))
+
+    def _end(self, request: _NodesRequest, outcome: list[Any] | RaftCacheError) -> None:
+        del self._requests[request]
+        self._requests_by_user.share_of(request.user).add(-1)
+        request.message, request.payload = None, b""  # A silent node's RPC or window keeps the request for long.
+        request.done(outcome)
 
     # --- The timer ----------------------------------------------------------------------------------------------------
 
@@ -277,7 +318,7 @@ class SubscriberNodes:
     def _tick(self) -> None:
         """Renews the lease, fails what is overdue, and asks whether the nodes that are slow to respond hold a lease."""
         self._ticking = False
-        self._window = self._window if self._requests else PIPELINED_MIN
+        self._pipelined_max = self._pipelined_max if self._requests else PIPELINED_MIN
         self.start_timer()
         self.check_lease()
         now_ns = self._clock.monotonic_ns()

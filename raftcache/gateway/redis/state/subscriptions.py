@@ -4,17 +4,15 @@ Rules of this file:
 - Messages bypass the Raft log. Each goes to all nodes with subscribers at most once. That holds for shard channels too,
   so no subscription has to move when a leader changes.
 - A publisher never waits for a subscriber. A subscriber that falls `BACKLOG_BYTES_MAX` behind is disconnected.
-- Messages and keyspace events wait in one queue. They are delivered in steps (see `pacing`), one pattern or subscriber
-  at a time.
+- Each user's messages wait in a queue of their own, and keyspace events in that of `NO_OWNER`. They are delivered in
+  steps (see `pacing`), one pattern or subscriber at a time.
 - A subscriber gets only what its user may read at that moment. One that has lost the right to a subscription is
   disconnected, as in Redis.
 - Rights come first. A name that a user may not see meets neither its patterns nor its limits, because their effects
   would reveal the name.
 """
 
-from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, cast
 
 from raftcache.auth.permissions import PrefixSet
@@ -33,11 +31,12 @@ from raftcache.gateway.redis.protocol.rpcs import (
     SubscriberQuery,
 )
 from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.delivery_queue import DELIVERY_BYTES, DeliveryQueue
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import NO_OWNER
+from raftcache.shares import NO_OWNER, Resource, Share
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -50,8 +49,8 @@ SUBSCRIPTION_BYTES: Final = 400
 """The memory of one subscription without its name: a dictionary, and an entry in two others."""
 COMPILED_BYTES_PER_BYTE: Final = 32
 """The memory of a compiled pattern, for each byte of its text."""
-DELIVERY_BYTES: Final = 1024
-"""The memory of one entry in the delivery queue, without its messages."""
+
+_NO_ROOM: Final = "this user's undelivered messages hold too much of the memory for requests"
 
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
@@ -73,10 +72,10 @@ class PubSub:
         self._patterns: dict[int, dict[bytes, dict[bytes, GlobPattern]]] = {}
         """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
         channel is matched only against the patterns whose prefix it begins with."""
-        self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
-        """The pending deliveries, each with its size in bytes and its callback. The first one is running."""
-        self._queued_bytes = 0
-        self._draining = False
+        self._queues: dict[int, DeliveryQueue] = {}
+        self._queued_bytes: Resource = Resource()
+        self._background_bytes: Resource = Resource()
+        """The size of the scripts' messages that are on their way. Other messages count in their clients' memory."""
         self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
         env.rpc.serve_deferred(PUBLISH, self._on_messages)
         env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
@@ -198,38 +197,55 @@ class PubSub:
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def publish(self, messages: list[bytes], done: Callable[[object], None]) -> None:
-        """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers, or with
-        `OutcomeUnknown`. Each message is a packed list of kind, channel and text.
+    def publish(self, user: int, messages: list[bytes], done: Callable[[object], None]) -> None:
+        """Sends messages of `user` to the subscribers on all nodes, and calls `done` with the number of receivers, or
+        with `OutcomeUnknown`. Each message is a packed list of kind, channel and text.
 
-        Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
-        if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 4:
-            raise Overloaded("undelivered published messages hold a quarter of the memory for requests")
-        self._broadcast(messages, done)
-
-    def publish_in_background(self, messages: list[bytes]) -> None:
-        """Publishes a script's messages without waiting. Errors are ignored, because they cannot change its reply."""
-        with suppress(RaftCacheError):
-            self._broadcast(messages, lambda _: None)
-
-    def _broadcast(self, messages: list[bytes], done: Callable[[object], None]) -> None:
-        """Like `publish`, but without the check for overload."""
 
         def add_up(outcome: list[int] | RaftCacheError) -> None:
             done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
 
-        self.nodes.send_once(PUBLISH, messages, add_up)
+        self.nodes.send_once(PUBLISH, (user, messages), user, command_memory(messages), add_up)
 
-    def _on_messages(self, from_node: NodeId, messages: list[bytes], done: OnResponse[int]) -> None:
-        """Serves `PUBLISH`: queues the messages for delivery, or drops them if the queue is too large."""
+    def publish_in_background(self, user: int, messages: list[bytes]) -> None:
+        """Publishes a script's messages without waiting. Errors are only logged: they cannot change its reply."""
+        share, size = self._background_bytes.share_of(user), command_memory(messages) + DELIVERY_BYTES
+        memory = self._env.gateway.in_flight.share_of(NO_OWNER)
+
+        def on_published(outcome: object) -> None:
+            share.add(-size)
+            memory.add(-size)
+            if isinstance(outcome, RaftCacheError):
+                self._env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
+
+        has_room = _has_room(share, size, self._env.gateway.limits.in_flight_bytes_max // 4)
+        share.add(size)
+        memory.add(size)
+        try:
+            if not has_room:
+                raise Overloaded(_NO_ROOM)
+            self.publish(user, messages, on_published)
+        except RaftCacheError as error:
+            on_published(error)
+
+    def _on_messages(self, from_node: NodeId, request: tuple[int, list[bytes]], done: OnResponse[int]) -> None:
+        """Serves `PUBLISH`: queues the messages for delivery, or drops them if their user has too many queued."""
         self.nodes.check_lease()
-        if self._queued_bytes > self._env.gateway.limits.in_flight_bytes_max // 2:
-            reason = "a published message was dropped: undelivered messages hold half of the memory for requests"
-            self._env.limiter.on_refused("", "", reason)
-            done(Overloaded(reason))
+        user, messages = request
+        size = command_memory(messages)
+        if _has_room(self._queued_bytes.share_of(user), size, self._env.gateway.limits.in_flight_bytes_max // 2):
+            self.queue_of(user).add(self._deliver_all(messages), size, cast("Callable[[object], None]", done))
         else:
-            self.enqueue(self._deliver_all(messages), command_memory(messages), cast("Callable[[object], None]", done))
+            self._env.limiter.on_refused("", "", f"a published message was dropped: {_NO_ROOM}")
+            done(Overloaded(_NO_ROOM))
+
+    def queue_of(self, user: int) -> DeliveryQueue:
+        """Returns the queue for the deliveries that `user` causes."""
+        if user not in self._queues:
+            self._queues[user] = DeliveryQueue(self._env, self._queued_bytes.share_of(user))
+        return self._queues[user]
 
     def _deliver_all(self, messages: list[bytes]) -> Steps:
         """Delivers messages to this node's subscribers in steps, and returns the number of receivers."""
@@ -239,39 +255,6 @@ class PubSub:
             yield
             yield from self.deliver(kind, channel, text, ("", channel), receivers)
         return receivers[0]
-
-    def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
-        """Queues a `delivery` whose messages take `size` bytes. `done` gets its result or error."""
-        self._queue.append((delivery, size + DELIVERY_BYTES, done))
-        self._count_queued(size + DELIVERY_BYTES)
-        self._maybe_drain()
-
-    def _maybe_drain(self) -> None:
-        if self._queue and not self._draining:
-            self._draining = True
-            self._env.pacer.run(self._drain(), self._on_drained)
-
-    def _drain(self) -> Steps:
-        while self._queue:
-            result = yield from self._queue[0][0]
-            self._end_delivery(result)
-        return None
-
-    def _on_drained(self, error: object) -> None:
-        """Fails the current delivery if it has raised `error`, and continues with the rest of the queue."""
-        if error is not None and self._queue:
-            self._end_delivery(error)
-        self._draining = False
-        self._maybe_drain()
-
-    def _end_delivery(self, result: object) -> None:
-        _, size, done = self._queue.popleft()
-        self._count_queued(-size)
-        done(result)
-
-    def _count_queued(self, size: int) -> None:
-        self._queued_bytes += size
-        self._env.gateway.in_flight.share_of(NO_OWNER).add(size)
 
     def deliver(
         self, kind: bytes, channel: bytes, text: bytes, subject: tuple[str, bytes], receivers: list[int]
@@ -326,6 +309,11 @@ class PubSub:
             receivers[0] += 1
             yield
         return None
+
+
+def _has_room(share: Share, size: int, bytes_max: int) -> bool:
+    """Returns whether messages of `size` bytes fit into a share of `bytes_max`. Any size does while few others wait."""
+    return share.allows(min(size, bytes_max // 4), bytes_max)
 
 
 def _subscription_bytes(kind: bytes, name: bytes) -> int:

@@ -189,7 +189,7 @@ def test_messages_in_flight_stay_in_order_and_share_a_list_of_holders() -> None:
     subscriber.call("SUBSCRIBE c")
     servers.nodes.calls.clear()
     for number in range(20):
-        pubsub.publish([pack([b"", b"c", b"%d" % number])], counts.append)
+        pubsub.publish(0, [pack([b"", b"c", b"%d" % number])], counts.append)
         if number % 5 == 4:
             servers.nodes.deliver_mail()
     assert ([[b"c", b"%d" % number] for number in range(20)], [1] * 20) == (rest(subscriber), counts)

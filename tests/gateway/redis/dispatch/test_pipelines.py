@@ -7,6 +7,7 @@ from raftcache.errors import Overloaded
 from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
+from raftcache.gateway.redis.state.send_window import REQUESTS_MAX
 from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_BYTES_MAX, PIPELINED_MAX
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
 from tests.simulation.zoo import broken
@@ -138,13 +139,13 @@ def with_held_messages() -> tuple[RedisServers, Wire]:
 
 
 def test_pipelined_messages_do_not_fill_a_link_between_nodes() -> None:
-    """Beyond a limit for the node, each client has one in flight. A message that a full link refuses is an error."""
+    """Beyond a limit for the link, they wait. A message that a full link refuses is an error."""
     servers, subscriber = with_held_messages()
     nodes, wires = servers.nodes, [servers.connect() for _ in range(3)]
     for wire in wires:
         wire.send(*["PUBLISH c m"] * 100)
     nodes.run()
-    assert PIPELINED_MAX + 1 == len(nodes.held)
+    assert REQUESTS_MAX == len(nodes.held)
     nodes.hold_calls = lambda call: False
     nodes.held[0].answer(Overloaded("the link is full"))
     for call in nodes.held[1:]:

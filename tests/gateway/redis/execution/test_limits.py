@@ -152,16 +152,16 @@ def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
     assert [0, 1] == servers.connect().pipeline("PUBLISH 48 m", "PUBLISH 49 m")
 
 
-def test_publishers_are_refused_while_the_queue_is_long() -> None:
-    """The accepted messages all arrive, in order."""
+def test_publishers_wait_while_their_messages_are_delivered() -> None:
+    """Together the messages exceed the memory of the queue, yet all arrive, in order."""
     servers = RedisServers(1, settings=PAUSING, limits=SMALL)
     listener, *wires = (servers.connect(servers.nodes[1]) for _ in range(11))
     listener.send("PSUBSCRIBE * " + " ".join(f"*{number}x" for number in range(100)))
     listener.replies(101)
     for number, wire in enumerate(wires):
         wire.send([b"PUBLISH", b"%d" % number, PAGE])
-    assert [1] * 5 + ["TRYAGAIN"] * 5 == [1 if (reply := wire.replies(1)[0]) == 1 else reply[:8] for wire in wires]
-    assert [b"0", b"1", b"2", b"3", b"4"] == [message[2] for message in listener.replies(5)]
+    assert [[1]] * 10 == [wire.replies(1) for wire in wires]
+    assert [b"%d" % number for number in range(10)] == [message[2] for message in listener.replies(10)]
 
 
 def test_pipelines_slow_down_before_connections_are_evicted() -> None:

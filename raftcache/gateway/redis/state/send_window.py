@@ -1,0 +1,63 @@
+"""Limits the pub/sub requests in flight to one node, so that no user fills the link that all RPCs share."""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.shares import Resource
+
+REQUESTS_MAX: Final = 128
+"""The most requests of all users. Two nodes allow 1,024 RPCs of all kinds (see `CALLS_PER_NODE_MAX`)."""
+USER_BYTES_DIVISOR: Final = 256
+"""A user waits once it has this fraction of the memory for requests in flight, by default 1 MiB. More would delay the
+requests of other users, which queue behind these bytes.
+"""
+
+
+class SendWindow:
+    """The requests in flight to one node, and those that wait. Each user's start in order, and users take turns."""
+
+    def __init__(self, in_flight_bytes_max: int) -> None:
+        self._user_bytes_max = in_flight_bytes_max // USER_BYTES_DIVISOR
+        self._requests: Resource = Resource()
+        self._bytes: Resource = Resource()
+        self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}
+        """The sizes and callbacks of each user's waiting requests. The first user has the next turn."""
+        self._is_starting = False
+
+    def add(self, user: int, size: int, send: Callable[[], None]) -> None:
+        """Calls `send` once there is room for a request of `size` bytes. It then counts until `release` is called."""
+        self._waiting.setdefault(user, deque()).append((size, send))
+        self._start_waiting()
+
+    def release(self, user: int, size: int) -> None:
+        """Ends a request. Its `send` may call this."""
+        self._count(user, -1, -size)
+        self._start_waiting()
+
+    def _count(self, user: int, requests: int, size: int) -> None:
+        self._requests.share_of(user).add(requests)
+        self._bytes.share_of(user).add(size)
+
+    def _next_user(self) -> int | None:
+        """Returns the first waiting user who has room."""
+        for user in self._waiting:
+            has_bytes = self._bytes.share_of(user).held <= self._user_bytes_max
+            if has_bytes and self._requests.share_of(user).allows(1, REQUESTS_MAX):
+                return user
+        return None
+
+    def _start_waiting(self) -> None:
+        if self._is_starting:
+            return
+        self._is_starting = True
+        try:
+            while (user := self._next_user()) is not None:
+                queue = self._waiting.pop(user)
+                size, send = queue.popleft()
+                if queue:
+                    self._waiting[user] = queue
+                self._count(user, 1, size)
+                send()
+        finally:
+            self._is_starting = False

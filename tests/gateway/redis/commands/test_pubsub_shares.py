@@ -1,0 +1,156 @@
+"""One user's messages neither delay those of another for long, nor fill a link or a node's memory."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.protocol.packing import pack
+from raftcache.gateway.redis.protocol.rpcs import PUBLISH
+from raftcache.gateway.redis.state.send_window import REQUESTS_MAX, SendWindow
+from raftcache.gateway.redis.state.subscriptions import PubSub
+from raftcache.shares import NO_OWNER, allowance
+from tests.framework.gateway.redis_servers import (
+    LONG_DEADLINE,
+    RedisServers,
+    SecuredServers,
+    Wire,
+    script,
+)
+
+HEAVY, QUIET = 1, 2
+MIB = 1 << 20
+
+
+def message(text: bytes) -> list[bytes]:
+    return [pack([b"", b"c", text])]
+
+
+def with_held_link(limits: LimitsSection | None = None) -> tuple[RedisServers, PubSub, Wire]:
+    """Returns a cluster, one node's `PubSub`, and a subscriber on another node. Messages to that node are held."""
+    servers = RedisServers(limits=limits or LimitsSection())
+    subscriber = servers.connect(servers.nodes[1])
+    subscriber.call("SUBSCRIBE c")
+    servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number and call.target == servers.nodes[1].node
+    return servers, servers.by_node[servers.nodes[2]].services.pubsub, subscriber
+
+
+def release(servers: RedisServers) -> None:
+    servers.nodes.hold_calls = lambda call: False
+    for call in list(servers.nodes.held):
+        servers.nodes.let_go(call)
+    servers.nodes.run()
+
+
+def assert_no_memory_is_held(servers: RedisServers) -> None:
+    assert {0} == {server.env.gateway.in_flight.total for server in servers.by_node.values()}
+
+
+def held_users(servers: RedisServers) -> list[int]:
+    return [PUBLISH.request.decode(call.payload)[0] for call in servers.nodes.held]
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "sent"), [(300, 1, allowance(REQUESTS_MAX, 0, HEAVY)), (6, 400_000, 3)], ids=["many", "large"]
+)
+def test_a_user_takes_only_its_share_of_a_link(count: int, size: int, sent: int) -> None:
+    """Another user's message leaves at once, and the waiting ones follow in order."""
+    servers, pubsub, subscriber = with_held_link()
+    texts, counts = [b"%d" % number + bytes(size) for number in range(count)], []
+    for text in texts:
+        pubsub.publish(HEAVY, message(text), counts.append)
+    pubsub.publish(QUIET, message(b"quiet"), counts.append)
+    assert [HEAVY] * sent + [QUIET] == held_users(servers)
+    release(servers)
+    received = [each[2] for each in subscriber.replies(count + 1)]
+    assert (texts, [1] * (count + 1)) == ([text for text in received if text != b"quiet"], counts)
+    assert_no_memory_is_held(servers)
+
+
+@pytest.mark.parametrize(
+    "command", ["PUBLISH c m", script("redis.call('publish', 'c', 'm')")], ids=["client", "script"]
+)
+def test_a_message_counts_for_the_user_who_published_it(command: str | list[bytes]) -> None:
+    """Two users' messages travel under two ids, and neither is that of clients without a user."""
+    servers = SecuredServers(3)
+    servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number
+    for name in ("ada", "bob"):
+        servers.signed_in(name, "readwrite").send(command)
+    servers.until(lambda: len(set(held_users(servers))) == 2)
+    assert NO_OWNER not in held_users(servers)
+
+
+def test_a_message_that_has_timed_out_keeps_its_room_or_is_never_sent() -> None:
+    """Those in flight still occupy the other node, so none may follow them. The link serves again afterwards."""
+    servers, pubsub, subscriber = with_held_link()
+    servers.silent_ticks_max, outcomes = 1 << 30, []
+    for _ in range(200):
+        pubsub.publish(HEAVY, message(b"old"), outcomes.append)
+    sent = len(servers.nodes.held)
+    servers.until(lambda: len(outcomes) == 200)
+    pubsub.publish(HEAVY, message(b"new"), outcomes.append)
+    assert sent == len(servers.nodes.held) < 200
+    release(servers)
+    assert [b"old"] * sent + [b"new"] == [each[2] for each in subscriber.replies(sent + 1)]
+
+
+def test_a_message_is_encoded_once_for_all_nodes() -> None:
+    """A copy of 16 MiB for each node would stall the event loop."""
+    servers, pubsub, _ = with_held_link()
+    servers.connect(servers.nodes[3]).call("SUBSCRIBE c")
+    servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number
+    pubsub.publish(HEAVY, message(b"m"), lambda _: None)
+    first, second = servers.nodes.held
+    assert first.payload is second.payload
+
+
+def test_a_slow_delivery_lets_another_users_message_pass() -> None:
+    """The node pauses after each of the patterns that it tries."""
+    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_us=0))
+    subscriber, pubsub = servers.connect(servers.nodes[1]), servers.by_node[servers.nodes[1]].services.pubsub
+    subscriber.send("PSUBSCRIBE " + " ".join(f"c*{number}" for number in range(50)))
+    subscriber.replies(50)
+    finished: list[int] = []
+    for user, channel in [(HEAVY, b"c"), (HEAVY, b"c"), (QUIET, b"other")]:
+        pubsub.publish(user, [pack([b"", channel, b"m"])], lambda _, user=user: finished.append(user))
+    servers.until(lambda: len(finished) == 3)
+    assert [QUIET, HEAVY, HEAVY] == finished
+
+
+def test_messages_of_scripts_are_dropped_beyond_their_users_share() -> None:
+    """No client waits for them, so nothing else bounds their memory."""
+    servers, pubsub, subscriber = with_held_link(LimitsSection(in_flight_bytes_max=4 * MIB))
+    logged: list[str] = []
+    servers.by_node[servers.nodes[2]].env.limiter.on_refused = lambda *line: logged.append(line[2])
+    for _ in range(20):
+        pubsub.publish_in_background(HEAVY, message(bytes(100_000)))
+    pubsub.publish_in_background(QUIET, message(b"quiet"))
+    assert 800_000 < servers.by_node[servers.nodes[2]].env.gateway.in_flight.total < MIB
+    release(servers)
+    assert (12, 1) == (len(logged), [each[2] for each in subscriber.replies(9)].count(b"quiet"))
+    assert_no_memory_is_held(servers)
+
+
+def test_a_receiver_drops_messages_beyond_their_users_share() -> None:
+    """Many nodes together can send more than it may queue."""
+    servers = RedisServers(
+        1, settings=replace(LONG_DEADLINE, turn_us=0), limits=LimitsSection(in_flight_bytes_max=2 * MIB)
+    )
+    env, outcomes = servers.by_node[servers.nodes[1]].env, []
+    for user, size in [(HEAVY, 100_000)] * 10 + [(QUIET, 10_000)]:
+        env.rpc.call(
+            env.node_id, PUBLISH, (user, message(bytes(size))), lambda each, user=user: outcomes.append((user, each))
+        )
+    servers.until(lambda: len(outcomes) == 11)
+    assert [HEAVY, HEAVY] == [user for user, outcome in outcomes if outcome != 0]
+
+
+def test_users_take_turns_in_a_full_window() -> None:
+    """Nobody waits for ever, even if more users publish than there is room for."""
+    window, sent = SendWindow(MIB), []
+    users = list(range(1, 2 * REQUESTS_MAX))
+    for user in users * 2:
+        window.add(user, 1, lambda user=user: sent.append(user))
+    for number in range(len(users)):
+        window.release(sent[number], 1)
+    assert set(users) == set(sent)
