@@ -60,6 +60,11 @@ def _in_background(action: Callable[[], object]) -> None:
     threading.Thread(target=action, daemon=True).start()
 
 
+def _allow_all_files() -> None:
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+
 def _fill(target: Target, commands: Sequence[Command]) -> None:
     with closing(target.connect("heavy")) as connection:
         errors = [error for command in commands for error in errors_in(connection.call(*command))]
@@ -127,6 +132,15 @@ def large_calls(target: Target) -> None:
     _repeat(target, [["MSET", *(word for number in range(200_000) for word in (f"key:{number}", 1))]], connections=1)
 
 
+def broadcasts(target: Target) -> None:
+    """200 connections publish to 2,000 subscribers on another node."""
+    _allow_all_files()
+    for _ in range(2000):
+        _held.append(subscriber := target.leader.connect("heavy"))
+        subscriber.call("SUBSCRIBE", "heavy")
+    _repeat(target, [["PUBLISH", "heavy", "news"]], connections=200)
+
+
 def concurrent_reads(target: Target) -> None:
     """400 connections of a read-only user send the leader transactions that hold 3 MiB while they read a set."""
     _fill(target, [*(["SET", key, bytes(1 << 20)] for key in "abc"), ["SADD", "set", "member"]])
@@ -159,8 +173,7 @@ def idle_streams(target: Target) -> None:
 
 def idle_connections(target: Target) -> None:
     """A user without any role opens as many connections as the node allows, and sends nothing."""
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    _allow_all_files()
     for _ in range(10_000):
         try:
             _held.append(target.connect("nobody", 0))
@@ -198,7 +211,7 @@ def silent_cache(target: Target) -> None:
 HEAVY_CLIENTS: dict[str, Callable[[Target], None]] = {
     each.__name__.replace("_", "-"): each
     for each in (
-        *(endless_scripts, latched_writes, long_reads, large_jobs, large_calls),
+        *(endless_scripts, latched_writes, long_reads, large_jobs, large_calls, broadcasts),
         *(concurrent_reads, idle_streams, idle_connections, silent_cache),
     )
 }

@@ -91,7 +91,8 @@ def add_users(system: Raftcache) -> Target:
     namespaces = {"quiet": ["default", f"redis-{QUIET_DATABASE}"], "heavy": [f"redis-{HEAVY_DATABASE}"]}
     for name, own in namespaces.items():
         keys = [auth_pb2.KeyGrant(access=access, namespace=each) for each in own for access in ("read", "write")]
-        rights = auth_pb2.Rights(keys=keys, privileges=["scripts"])
+        channels = [auth_pb2.ChannelGrant(access=access, prefix=name.encode()) for access in ("read", "write")]
+        rights = auth_pb2.Rights(keys=keys, channels=channels, privileges=["scripts"])
         auth.CreateRole(auth_pb2.CreateRoleRequest(name=name, rights=rights), timeout=CALL_SECONDS)
     for name, roles in {"quiet": ["quiet"], "heavy": ["heavy"], "viewer": ["readonly"], "nobody": []}.items():
         auth.AddUser(auth_pb2.AddUserRequest(name=name, roles=roles, password=PASSWORD.encode()), timeout=CALL_SECONDS)
@@ -104,16 +105,19 @@ def _redis_port(node: Node) -> int:
 
 
 class QuietUser:
-    """A user with one connection to each port, whose calls each take another path through a node."""
+    """A user with one connection to each port and a subscriber, whose calls each take another path through a node."""
 
     def __init__(self, stack: contextlib.ExitStack, target: Target) -> None:
         self._redis = stack.enter_context(contextlib.closing(target.connect("quiet", QUIET_DATABASE)))
+        subscriber = stack.enter_context(contextlib.closing(target.leader.connect("quiet", QUIET_DATABASE)))
+        subscriber.call("SUBSCRIBE", "quiet")
         self._kv = kv_pb2_grpc.KvServiceStub(stack.enter_context(_new_channel(target)))
         self._calls: dict[str, Callable[[], object]] = {
             "GET": partial(self._redis.call, "GET", QUIET_KEY),
             "SET": partial(self._redis.call, "SET", QUIET_KEY, 1),
             "HINCRBY": partial(self._redis.call, "HINCRBY", "cart", "apples", 1),
             "EVAL": partial(self._redis.call, "EVAL", "return redis.call('INCR', KEYS[1])", 1, "orders"),
+            "PUBLISH": partial(self._redis.call, "PUBLISH", "quiet", "news"),
             "gRPC Put": self._put,
         }
 
