@@ -212,8 +212,10 @@ class RpcEndpoint:
 
         self._register(rpc.number, on_request)
 
-    def serve_direct(self, rpc: Rpc[bytes, bytes], handler: _RawHandler) -> None:
-        """Like `serve_deferred`, but calls from this node reach `handler` directly, which saves 2 us. Nothing then
+    def serve_direct(
+        self, rpc: Rpc[RequestT, ResponseT], handler: Callable[[NodeId, RequestT, OnResponse[ResponseT]], None]
+    ) -> None:
+        """Like `serve_deferred`, but calls from this node reach `handler` without being encoded. Nothing then
         drops a second response, so the handler must respond exactly once.
         """
         self.serve_deferred(rpc, handler)

@@ -132,7 +132,7 @@ def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
 def _publish(client: RedisClient, channel: bytes, message: bytes, kind: bytes) -> object:
     """Runs PUBLISH or SPUBLISH outside a script. The deferred reply is the number of receivers on all nodes."""
     user = client.access.permissions.user_id
-    return DeferredReply(partial(client.services.pubsub.publish, user, [pack([kind, channel, message])]))
+    return DeferredReply(partial(client.services.pubsub.publish, user, [(kind, channel, message)]))
 
 
 def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:

@@ -91,9 +91,11 @@ SUBSCRIBER_LEASE: Final = Rpc(226, SubscriberLeaseRequest, list[NodeId], timeout
 ANNOUNCE_SUBSCRIBERS: Final = Rpc(227, NodeId, None, timeout_ms=1000)
 """Adds the given node to a publisher's list of lease holders."""
 
-PUBLISH: Final = Rpc(137, tuple[int, list[bytes]], int, timeout_ms=60_000, request_bytes_max=None)
-"""Delivers `(publishing user, messages)` to the receiving node's subscribers, and returns the number of deliveries. Each
-message is a packed list of kind, channel and text. Sessions store the messages that scripts publish in the same form.
+PublishedMessage = tuple[bytes, bytes, bytes] | bytes
+"""The kind, channel and text of a message. A script's are packed, because one script may publish very many."""
+
+PUBLISH: Final = Rpc(137, tuple[int, list[PublishedMessage]], int, timeout_ms=60_000, request_bytes_max=None)
+"""Delivers `(publishing user, messages)` to the receiving node's subscribers, and returns the number of deliveries.
 
 Its timeout is much longer than a client waits, because the request takes room on the link until it is delivered.
 """

@@ -27,6 +27,7 @@ from raftcache.gateway.redis.protocol.rpcs import (
     COUNT_SUBSCRIBERS,
     PUBLISH,
     SUBSCRIBER_PAGE,
+    PublishedMessage,
     SubscriberPages,
     SubscriberQuery,
 )
@@ -77,7 +78,7 @@ class PubSub:
         self._background_bytes: Resource = Resource()
         """The size of the scripts' messages that are on their way. Other messages count in their clients' memory."""
         self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
-        env.rpc.serve_deferred(PUBLISH, self._on_messages)
+        env.rpc.serve_direct(PUBLISH, self._on_messages)
         env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
 
     def _has_subscribers(self) -> bool:
@@ -197,9 +198,9 @@ class PubSub:
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
-    def publish(self, user: int, messages: list[bytes], done: Callable[[object], None]) -> None:
+    def publish(self, user: int, messages: list[PublishedMessage], done: Callable[[object], None]) -> None:
         """Sends messages of `user` to the subscribers on all nodes, and calls `done` with the number of receivers, or
-        with `OutcomeUnknown`. Each message is a packed list of kind, channel and text.
+        with `OutcomeUnknown`.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
@@ -207,7 +208,7 @@ class PubSub:
         def add_up(outcome: list[int] | RaftCacheError) -> None:
             done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
 
-        self.nodes.send_once(PUBLISH, (user, messages), user, command_memory(messages), add_up)
+        self.nodes.send_once(PUBLISH, (user, messages), user, _size_of(messages), add_up)
 
     def publish_in_background(self, user: int, messages: list[bytes]) -> None:
         """Publishes a script's messages without waiting. Errors are only logged: they cannot change its reply."""
@@ -226,15 +227,17 @@ class PubSub:
         try:
             if not has_room:
                 raise Overloaded(_NO_ROOM)
-            self.publish(user, messages, on_published)
+            self.publish(user, list(messages), on_published)
         except RaftCacheError as error:
             on_published(error)
 
-    def _on_messages(self, from_node: NodeId, request: tuple[int, list[bytes]], done: OnResponse[int]) -> None:
+    def _on_messages(
+        self, from_node: NodeId, request: tuple[int, list[PublishedMessage]], done: OnResponse[int]
+    ) -> None:
         """Serves `PUBLISH`: queues the messages for delivery, or drops them if their user has too many queued."""
         self.nodes.check_lease()
         user, messages = request
-        size = command_memory(messages)
+        size = _size_of(messages)
         if _has_room(self._queued_bytes.share_of(user), size, self._env.gateway.limits.in_flight_bytes_max // 2):
             self.queue_of(user).add(self._deliver_all(messages), size, cast("Callable[[object], None]", done))
         else:
@@ -247,11 +250,11 @@ class PubSub:
             self._queues[user] = DeliveryQueue(self._env, self._queued_bytes.share_of(user))
         return self._queues[user]
 
-    def _deliver_all(self, messages: list[bytes]) -> Steps:
+    def _deliver_all(self, messages: list[PublishedMessage]) -> Steps:
         """Delivers messages to this node's subscribers in steps, and returns the number of receivers."""
         receivers = [0]
         for message in messages:
-            kind, channel, text = unpack(message)
+            kind, channel, text = unpack(message) if isinstance(message, bytes) else message
             yield
             yield from self.deliver(kind, channel, text, ("", channel), receivers)
         return receivers[0]
@@ -309,6 +312,11 @@ class PubSub:
             receivers[0] += 1
             yield
         return None
+
+
+def _size_of(messages: list[PublishedMessage]) -> int:
+    """Estimates the bytes of memory that `messages` hold."""
+    return command_memory([each if isinstance(each, bytes) else each[2] for each in messages])
 
 
 def _has_room(share: Share, size: int, bytes_max: int) -> bool:

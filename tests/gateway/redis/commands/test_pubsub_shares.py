@@ -1,5 +1,6 @@
 """One user's messages neither delay those of another for long, nor fill a link or a node's memory."""
 
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -102,6 +103,20 @@ def test_a_message_is_encoded_once_for_all_nodes() -> None:
     pubsub.publish(HEAVY, message(b"m"), lambda _: None)
     first, second = servers.nodes.held
     assert first.payload is second.payload
+
+
+def test_a_large_message_is_not_copied_on_its_own_node() -> None:
+    """Each copy of 16 MiB holds the event loop for 20 ms or more."""
+    servers = RedisServers(1, limits=LimitsSection())
+    wire = servers.connect(servers.nodes[1])
+    wire.send([b"PUBLISH", b"c", bytes(4 * MIB)])
+    tracemalloc.start()
+    try:
+        assert [0] == wire.replies(1)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert 4 * MIB < peak_bytes < 6 * MIB, "only the parser may copy it"
 
 
 def test_a_slow_delivery_lets_another_users_message_pass() -> None:
