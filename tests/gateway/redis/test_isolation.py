@@ -8,7 +8,7 @@ import pytest
 from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
 from raftcache.gateway.redis.execution.pacing import run_at_once
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX, PLAIN
+from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX, PLAIN
 from raftcache.statemachine.indexes.slot_index import cursor_of
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX

@@ -10,6 +10,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
+from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -17,7 +18,7 @@ from raftcache.gateway.redis.execution.syntax import KEY, KEYS, NO_ARGUMENTS, ST
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
-from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, encode_push
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED, encode_push
 
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of pattern matching. The name of a keyspace
@@ -168,7 +169,8 @@ def _query_subscribers(
         if client.mode == "cluster":
             env.rpc.call(env.node_id, COUNT_SUBSCRIBERS, query, partial(on_counted_here, done))
         else:
-            client.services.pubsub.nodes.query(COUNT_SUBSCRIBERS, query, permissions.user_id, partial(add_up, done))
+            nodes = client.services.pubsub.nodes
+            nodes.query(COUNT_SUBSCRIBERS, query, permissions.user_id, command_memory(names), partial(add_up, done))
 
     return DeferredReply(count)
 

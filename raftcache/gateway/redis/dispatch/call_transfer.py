@@ -26,9 +26,9 @@ SHORT_BYTES_MAX: Final = 512
 """A source of up to this size is always sent, which costs no more than looking it up."""
 NO_DEADLINE: Final = 1 << 62
 """The RPC of a call never times out. The leader enforces the call's deadline, because only it sees its progress."""
-CALLS_PER_NODE_MAX: Final = 832
+CALLS_PER_NODE_MAX: Final = 800
 """The most calls in flight to one node, where they may wait for minutes. Of the 1,024 RPCs that two nodes allow, this
-leaves 128 for pub/sub, and 64 for all others.
+leaves 160 for pub/sub, and 64 for all others.
 """
 _EVALS: Final = (b"EVAL", b"EVAL_RO")
 _HASHED: Final = b"#"

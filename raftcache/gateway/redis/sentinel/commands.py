@@ -21,7 +21,7 @@ from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, CommandError, E
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.sentinel.master import MasterChooser
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, encode_push
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, encode_push
 from raftcache.net.addresses import host_of, parse_address
 
 SWITCH_MASTER: Final = b"+switch-master"

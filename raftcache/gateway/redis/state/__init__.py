@@ -8,13 +8,9 @@ Of one client:
 
 Of the node:
 - `env`: the settings, and the parts of the node on which all Redis code depends.
-- `services`: bundles the four services below for the commands.
+- `services`: bundles the services below for the commands.
 - `databases`: maps Redis databases to namespaces.
-- `subscriptions`: pub/sub subscriptions and the delivery of messages.
-- `delivery_queue`: the messages of one user that wait for delivery.
-- `subscriber_nodes`: leases that tell which nodes may have subscribers.
-- `send_window`: the users' shares of the pub/sub requests to one node.
-- `notifications`: keyspace events.
+- `pubsub`: subscriptions, messages and keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.
 - `broadcast`: calls an RPC on all nodes, for settings, the topology and the script cache.

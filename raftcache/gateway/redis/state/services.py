@@ -6,8 +6,8 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.notifications import KeyspaceNotifier
-from raftcache.gateway.redis.state.subscriptions import PubSub
+from raftcache.gateway.redis.state.pubsub.notifications import KeyspaceNotifier
+from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
 from raftcache.gateway.redis.state.topology import RedisTopology
 from raftcache.node.namespaces import NamespaceUpdater
 

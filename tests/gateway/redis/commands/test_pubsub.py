@@ -9,8 +9,8 @@ import pytest
 from raftcache.errors import Compacted
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.rpcs import PUBLISH, SUBSCRIBER_LEASE
-from raftcache.gateway.redis.state.subscriber_nodes import GRANT_NS, PUBLISHER_NS
-from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import GRANT_NS, PUBLISHER_NS
+from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode, RecordedRpc
 from tests.simulation.zoo import broken

@@ -5,11 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import OutcomeUnknown, Overloaded
 from raftcache.gateway.redis.protocol.packing import pack
-from raftcache.gateway.redis.protocol.rpcs import PUBLISH
-from raftcache.gateway.redis.state.send_window import REQUESTS_MAX, SendWindow
-from raftcache.gateway.redis.state.subscriptions import PubSub
+from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, PUBLISH
+from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import MESSAGES_PER_NODE_MAX
+from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
 from raftcache.shares import NO_OWNER, allowance
 from tests.framework.gateway.redis_servers import (
     LONG_DEADLINE,
@@ -52,7 +55,9 @@ def held_users(servers: RedisServers) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("count", "size", "sent"), [(300, 1, allowance(REQUESTS_MAX, 0, HEAVY)), (6, 400_000, 3)], ids=["many", "large"]
+    ("count", "size", "sent"),
+    [(300, 1, allowance(MESSAGES_PER_NODE_MAX, 0, HEAVY)), (6, 400_000, 3)],
+    ids=["many", "large"],
 )
 def test_a_user_takes_only_its_share_of_a_link(count: int, size: int, sent: int) -> None:
     """Another user's message leaves at once, and the waiting ones follow in order."""
@@ -93,6 +98,52 @@ def test_a_message_that_has_timed_out_keeps_its_room_or_is_never_sent() -> None:
     assert sent == len(servers.nodes.held) < 200
     release(servers)
     assert [b"old"] * sent + [b"new"] == [each[2] for each in subscriber.replies(sent + 1)]
+
+
+def test_one_nodes_refusal_costs_the_subscribers_of_another_no_message() -> None:
+    """The second message still waits for the healthy node when the other one refuses it."""
+    servers, pubsub, subscriber = with_held_link()
+    servers.connect(servers.nodes[3]).call("SUBSCRIBE c")
+    outcomes: list[object] = []
+    pubsub.publish(HEAVY, message(bytes(2 * MIB)), outcomes.append)
+    servers.nodes.run()
+    servers.nodes.hold_calls = lambda call: call.kind == PUBLISH.number
+    pubsub.publish(HEAVY, message(b"second"), outcomes.append)
+    servers.nodes.held.pop().answer(Overloaded("its queue is full"))
+    release(servers)
+    assert (b"second", [int, OutcomeUnknown]) == (subscriber.replies(2)[1][2], [type(each) for each in outcomes])
+
+
+def test_a_silent_node_costs_the_publishers_node_no_message() -> None:
+    """The second message times out at the silent node while it waits behind a slow delivery here."""
+    servers, pubsub, _ = with_held_link()
+    servers.silent_ticks_max, outcomes, slow = 1 << 30, [], []
+    subscriber = servers.connect(servers.nodes[2])
+    subscriber.call("SUBSCRIBE c")
+    handlers = servers.by_node[servers.nodes[2]].env.rpc._direct_handlers
+    handler, handlers[PUBLISH.number] = handlers[PUBLISH.number], lambda *arguments: slow.append(arguments)
+    for text in (bytes(2 * MIB), b"second"):
+        pubsub.publish(HEAVY, message(text), outcomes.append)
+    clock = servers.nodes[2].clock
+    ends_ns = clock.monotonic_ns() + 5 * NS_PER_SECOND
+    servers.until(lambda: clock.monotonic_ns() > ends_ns)
+    handlers[PUBLISH.number] = handler
+    handler(*slow[0])
+    assert (b"second", [OutcomeUnknown] * 2) == (subscriber.replies(2)[1][2], [type(each) for each in outcomes])
+
+
+def test_counts_do_not_wait_for_messages_and_have_a_limit_of_their_own() -> None:
+    """Each of the later counts names a megabyte of channels."""
+    servers, pubsub, _ = with_held_link()
+    pubsub.publish(NO_OWNER, message(bytes(2 * MIB)), lambda _: None)
+    assert [b"c", 1] == servers.connect(servers.nodes[2]).call("PUBSUB NUMSUB c")
+    servers.nodes.hold_calls = lambda call: (
+        call.kind == COUNT_SUBSCRIBERS.number and call.target == servers.nodes[1].node
+    )
+    for _ in range(3):
+        servers.connect(servers.nodes[2]).send([b"PUBSUB", b"NUMSUB", *[bytes(1024)] * 1024])
+    servers.nodes.run()
+    assert [PUBLISH.number, COUNT_SUBSCRIBERS.number] == [call.kind for call in servers.nodes.held]
 
 
 def test_a_message_is_encoded_once_for_all_nodes() -> None:
@@ -162,8 +213,8 @@ def test_a_receiver_drops_messages_beyond_their_users_share() -> None:
 
 def test_users_take_turns_in_a_full_window() -> None:
     """Nobody waits for ever, even if more users publish than there is room for."""
-    window, sent = SendWindow(MIB), []
-    users = list(range(1, 2 * REQUESTS_MAX))
+    window, sent = SendWindow(MESSAGES_PER_NODE_MAX, MIB), []
+    users = list(range(1, 2 * MESSAGES_PER_NODE_MAX))
     for user in users * 2:
         window.add(user, 1, lambda user=user: sent.append(user))
     for number in range(len(users)):

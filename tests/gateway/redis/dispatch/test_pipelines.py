@@ -7,8 +7,11 @@ from raftcache.errors import Overloaded
 from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
-from raftcache.gateway.redis.state.send_window import REQUESTS_MAX
-from raftcache.gateway.redis.state.subscriber_nodes import PIPELINED_BYTES_MAX, PIPELINED_MAX
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import (
+    MESSAGES_PER_NODE_MAX,
+    PIPELINED_BYTES_MAX,
+    PIPELINED_MAX,
+)
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
 from tests.simulation.zoo import broken
 
@@ -145,7 +148,7 @@ def test_pipelined_messages_do_not_fill_a_link_between_nodes() -> None:
     for wire in wires:
         wire.send(*["PUBLISH c m"] * 100)
     nodes.run()
-    assert REQUESTS_MAX == len(nodes.held)
+    assert MESSAGES_PER_NODE_MAX == len(nodes.held)
     nodes.hold_calls = lambda call: False
     nodes.held[0].answer(Overloaded("the link is full"))
     for call in nodes.held[1:]:

@@ -9,7 +9,7 @@ import pytest
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
 from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.pacing import run_at_once
-from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
+from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from raftcache.gateway.redis.tracking.tracker import LONG_KEY_BYTES
 from tests.framework.auth import prefix_role

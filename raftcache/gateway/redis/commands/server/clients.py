@@ -36,7 +36,7 @@ from raftcache.gateway.redis.protocol.replies import (
     verbatim,
 )
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))

@@ -23,7 +23,7 @@ from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
-from raftcache.gateway.redis.state.notifications import EVENT_FLAGS
+from raftcache.gateway.redis.state.pubsub.notifications import EVENT_FLAGS
 from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
 
 SETTING_PATTERN_BYTES_MAX: Final = 128

@@ -24,7 +24,7 @@ from raftcache.gateway.redis.execution.syntax import STRINGS
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import namespace_of_database
-from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.version import VERSION
 
 REDIS_VERSION: Final = "7.4.0"

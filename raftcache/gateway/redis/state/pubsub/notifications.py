@@ -21,7 +21,7 @@ from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.subscriptions import PLAIN, PubSub
+from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.shares import NO_OWNER

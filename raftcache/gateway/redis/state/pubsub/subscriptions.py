@@ -32,9 +32,9 @@ from raftcache.gateway.redis.protocol.rpcs import (
     SubscriberQuery,
 )
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.delivery_queue import DELIVERY_BYTES, DeliveryQueue
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.subscriber_nodes import SubscriberNodes
+from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shares import NO_OWNER, Resource, Share
@@ -320,7 +320,9 @@ def _size_of(messages: list[PublishedMessage]) -> int:
 
 
 def _has_room(share: Share, size: int, bytes_max: int) -> bool:
-    """Returns whether messages of `size` bytes fit into a share of `bytes_max`. Any size does while few others wait."""
+    """Returns whether messages of `size` bytes fit into a share of `bytes_max`. They count as at most a quarter of
+    it, so that any size fits while few others wait.
+    """
     return share.allows(min(size, bytes_max // 4), bytes_max)
 
 

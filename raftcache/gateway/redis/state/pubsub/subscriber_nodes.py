@@ -24,7 +24,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.send_window import SendWindow
+from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -42,6 +42,9 @@ PUBLISHER_NS: Final[int] = NS_PER_SECOND
 """`LIST_NS` plus 11 % for clock drift. A silent publisher delays a renewal this long, which `LEASE_NS` must allow."""
 TIMEOUT_NS: Final[int] = 4_500 * NS_PER_MS
 """How long a command waits for other nodes: longer than `GRANT_NS`, and less than clients' timeouts of 5 s."""
+MESSAGES_PER_NODE_MAX: Final = 128
+QUERIES_PER_NODE_MAX: Final = 32
+"""Both count in the 1,024 RPCs that two nodes allow (see `CALLS_PER_NODE_MAX`)."""
 PIPELINED_MIN: Final = 16
 PIPELINED_MAX: Final = 128
 PIPELINED_BYTES_MAX: Final = 32 << 10
@@ -77,8 +80,10 @@ class _NodesRequest:
         self.responses: dict[NodeId, object] = {}
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
-        self.in_flight: set[NodeId] = set()
+        self.pending: set[NodeId] = set()
         """The nodes to which it is sent, or for which it waits in a `SendWindow`."""
+        self.error: RaftCacheError | None = None
+        """The outcome, if a node has failed. The other nodes still get the message."""
 
 
 class SubscriberNodes:
@@ -108,9 +113,10 @@ class SubscriberNodes:
         """When each holder last announced itself here."""
         self._requests: dict[_NodesRequest, None] = {}
         self._requests_by_user: Resource = Resource()
-        self._windows: dict[NodeId, SendWindow] = {}
+        self._windows: dict[tuple[NodeId, bool], SendWindow] = {}
+        """The windows by node and `is_query`. A query has its own, so that it does not wait for slow deliveries."""
         self._pipelined_max = PIPELINED_MIN
-        """The limit on a user's pipelined messages. It grows only while responses are prompt: each may have many receivers."""
+        """The limit on each user's pipelined messages. It grows only while the responses to all users are prompt."""
         self._ticking = False
         env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
         env.rpc.serve(ANNOUNCE_SUBSCRIBERS, self._on_announcement)
@@ -200,19 +206,20 @@ class SubscriberNodes:
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
     def query(
-        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, done: OnResponse[list[ResponseT]]
+        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
     ) -> None:
         """Sends the read-only `message` to all nodes with subscribers. `done` gets their responses, or `Unavailable`.
+        The message waits until `user` has room on a link for its `size` bytes.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._start(_NodesRequest(rpc, message, user, 0, done, self._clock.monotonic_ns(), is_query=True))
+        self._start(_NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=True))
 
     def send_once(
         self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
     ) -> None:
-        """Like `query`, but never sends `message` of `size` bytes again, so each node gets a user's messages in order.
-        A timeout or an overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
+        """Like `query`, but each node gets `message` at most once, and a user's messages in order. A timeout or an
+        overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
         """
         self._start(_NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=False))
 
@@ -234,11 +241,17 @@ class SubscriberNodes:
         self.start_timer()
 
     def _send(self, request: _NodesRequest) -> None:
-        for node in sorted(request.missing - request.in_flight):
-            request.in_flight.add(node)
-            if node not in self._windows:
-                self._windows[node] = SendWindow(self._env.gateway.limits.in_flight_bytes_max)
-            self._windows[node].add(request.user, request.size, partial(self._call, request, node))
+        for node in sorted(request.missing - request.pending):
+            request.pending.add(node)
+            self._window_of(request, node).add(request.user, request.size, partial(self._call, request, node))
+
+    def _window_of(self, request: _NodesRequest, node: NodeId) -> SendWindow:
+        window = self._windows.get((node, request.is_query))
+        if window is None:
+            requests_max = QUERIES_PER_NODE_MAX if request.is_query else MESSAGES_PER_NODE_MAX
+            window = SendWindow(requests_max, self._env.gateway.limits.in_flight_bytes_max)
+            self._windows[node, request.is_query] = window
+        return window
 
     def _call(self, request: _NodesRequest, node: NodeId) -> None:
         """Sends `request` to `node`, unless that has become needless while it waited."""
@@ -252,8 +265,8 @@ class SubscriberNodes:
             self._env.rpc.call_encoded(node, rpc, request.payload, on_response)
 
     def _release(self, request: _NodesRequest, node: NodeId) -> None:
-        request.in_flight.discard(node)
-        self._windows[node].release(request.user, request.size)
+        request.pending.discard(node)
+        self._window_of(request, node).release(request.user, request.size)
 
     def _on_response(self, request: _NodesRequest, node: NodeId, outcome: object) -> None:
         self._release(request, node)
@@ -261,9 +274,8 @@ class SubscriberNodes:
             request.responses[node] = outcome
         elif request.is_query or not outcome.definite:
             return
-        elif isinstance(outcome, Overloaded) and node in request.missing and request in self._requests:
-            reason = f"the subscribers on node {node} have missed the message: {outcome.message}"
-            self._end(request, OutcomeUnknown(reason))
+        elif isinstance(outcome, Overloaded) and node in request.missing:
+            request.error = OutcomeUnknown(f"the subscribers on node {node} have missed the message: {outcome.message}")
         request.missing.discard(node)
         self._maybe_finish(request)
 
@@ -290,22 +302,22 @@ class SubscriberNodes:
 
     def _maybe_finish(self, request: _NodesRequest) -> None:
         if not request.missing and request in self._requests:
+            del self._requests[request]
+            self._requests_by_user.share_of(request.user).add(-1)
             is_prompt = self._clock.monotonic_ns() - request.begun_ns < TIMEOUT_NS // 10
             self._pipelined_max = min(self._pipelined_max + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
-            self._end(request, list(request.responses.values()))
+            request.message, request.payload = None, b""  # A silent node's RPC or window keeps the request for long.
+            request.done(request.error or list(request.responses.values()))
 
     def _fail(self, request: _NodesRequest) -> None:
-        """Fails a request that has timed out."""
-        reason = _NO_MAJORITY
+        """Fails a request that has timed out. This node's subscribers still get a message that waits for them."""
+        reason, here = _NO_MAJORITY, self._env.node_id
         if request.missing:
-            reason = f"node {min(request.missing)} may have subscribers, and does not respond: see `raftcache status`"
-        self._end(request, Unavailable(reason) if request.is_query else OutcomeUnknown(reason))
-
-    def _end(self, request: _NodesRequest, outcome: list[Any] | RaftCacheError) -> None:
-        del self._requests[request]
-        self._requests_by_user.share_of(request.user).add(-1)
-        request.message, request.payload = None, b""  # A silent node's RPC or window keeps the request for long.
-        request.done(outcome)
+            node = min(request.missing - {here} or request.missing)
+            reason = f"node {node} may have subscribers, and is silent or far behind: see `raftcache status`"
+        request.error = Unavailable(reason) if request.is_query else OutcomeUnknown(reason)
+        request.missing &= set() if request.is_query else request.pending & {here}
+        self._maybe_finish(request)
 
     # --- The timer ----------------------------------------------------------------------------------------------------
 
@@ -329,8 +341,8 @@ class SubscriberNodes:
         if self._waiting or self._has_subscribers():
             self._maybe_renew(now_ns)
         here = self._env.node_id
-        # This node's own handler always responds, however long its queue is.
-        waiting = [each for each in self._requests if each.missing != {here} or here not in each.in_flight]
+        # This node always responds to itself in the end, however much waits there.
+        waiting = [each for each in self._requests if each.missing != {here} or here not in each.pending]
         for request in waiting:
             if now_ns - request.begun_ns >= TIMEOUT_NS and request in self._requests:
                 self._fail(request)

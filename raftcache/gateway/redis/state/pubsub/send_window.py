@@ -6,8 +6,6 @@ from typing import Final
 
 from raftcache.shares import Resource
 
-REQUESTS_MAX: Final = 128
-"""The most requests of all users. Two nodes allow 1,024 RPCs of all kinds (see `CALLS_PER_NODE_MAX`)."""
 USER_BYTES_DIVISOR: Final = 256
 """A user waits once it has this fraction of the memory for requests in flight, by default 1 MiB. More would delay the
 requests of other users, which queue behind these bytes.
@@ -15,9 +13,10 @@ requests of other users, which queue behind these bytes.
 
 
 class SendWindow:
-    """The requests in flight to one node, and those that wait. Each user's start in order, and users take turns."""
+    """The requests in flight to one node, and those that wait. A user's requests keep their order; users take turns."""
 
-    def __init__(self, in_flight_bytes_max: int) -> None:
+    def __init__(self, requests_max: int, in_flight_bytes_max: int) -> None:
+        self._requests_max = requests_max
         self._user_bytes_max = in_flight_bytes_max // USER_BYTES_DIVISOR
         self._requests: Resource = Resource()
         self._bytes: Resource = Resource()
@@ -43,7 +42,7 @@ class SendWindow:
         """Returns the first waiting user who has room."""
         for user in self._waiting:
             has_bytes = self._bytes.share_of(user).held <= self._user_bytes_max
-            if has_bytes and self._requests.share_of(user).allows(1, REQUESTS_MAX):
+            if has_bytes and self._requests.share_of(user).allows(1, self._requests_max):
                 return user
         return None
 
