@@ -254,7 +254,7 @@ class SubscriberNodes:
         return window
 
     def _call(self, request: _NodesRequest, node: NodeId) -> None:
-        """Sends `request` to `node`, unless that has become needless while it waited."""
+        """Sends `request` to `node`, unless it has timed out meanwhile, or `node` has turned out to hold no lease."""
         rpc, on_response = request.rpc, partial(self._on_response, request, node)
         if request not in self._requests or node not in request.missing:
             self._release(request, node)
