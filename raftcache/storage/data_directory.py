@@ -73,7 +73,7 @@ ADMIN_TOKEN = "admin.token"
 LOG = "log"
 REPLICAS = "replicas"
 
-DATA_FORMAT = 15
+DATA_FORMAT = 16
 """The format of a data directory as a whole. Raise it with every change that makes existing files unreadable.
 
 Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore.

@@ -36,8 +36,8 @@ from raftcache.feature_level import BASE
 from raftcache.formats import U16, U32, U64, Format, JsonFormat, Unsigned
 from raftcache.ids import ClusterId, NodeId
 
-PROTOCOL_VERSION_MIN = 17
-PROTOCOL_VERSION_MAX = 17
+PROTOCOL_VERSION_MIN = 18
+PROTOCOL_VERSION_MAX = 18
 """The range of versions of the peer protocol that this release speaks. Nodes whose ranges do not overlap refuse each other."""
 
 NO_CLUSTER = ClusterId(0)
