@@ -28,9 +28,9 @@ def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
 
 @pytest.fixture
 def redis() -> Iterator[socket.socket]:
-    """Starts a fresh Redis 7.0, and yields a socket that is connected to it."""
-    if not shutil.which("redis-server") or b" v=7.0." not in subprocess.check_output(["redis-server", "--version"]):
-        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.0 is not installed")
+    """Starts a fresh Redis 7.4, and yields a socket that is connected to it."""
+    if not shutil.which("redis-server") or b" v=7.4." not in subprocess.check_output(["redis-server", "--version"]):
+        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.4 is not installed")
     port = free_port()
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:
