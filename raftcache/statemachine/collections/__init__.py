@@ -9,6 +9,7 @@ split and merge are no part of the log's format. `docs/how-it-works/collections.
 - `element_list`: a list in one tree.
 - `sorted_set`: members in the order of their scores, in two trees.
 - `field_map`: an unordered map in one tree. It is a hash, a set, or the members of a sorted set.
+- `consumer_groups`: the groups of a stream, with their consumers and pending entries, in two further trees.
 - `stream`: entries in the order of their ids, in one tree.
 - `collection`: the trees of one key, and their encoding as a root and pages.
 - `tree`: a counted B+tree with copy-on-write, which finds items by key or by position.

@@ -7,13 +7,18 @@ Its root, which is stored with the key, is `ROOT_HEAD` followed by one MessagePa
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from raftcache.statemachine.collections.nodes import decode_fields, encode_fields
 from raftcache.statemachine.collections.pager import Pager, PageSource
 from raftcache.statemachine.collections.tree import CountedTree, decode_tree, empty_tree
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.results import VALUE_TYPES, ValueType
+
+UNCOUNTED_GROUP_BYTES_MAX: Final = 4 << 20
+"""A quota does not count this much of a stream's consumer groups, or as much as its entries take if that is less. It is
+room for about 25,000 pending entries, so that consumers can drain a stream that has filled its quota or the disk.
+"""
 
 
 @dataclass(slots=True)
@@ -38,7 +43,7 @@ class Collection:
         """The unique id under which the collection's pages are stored. Renaming its key does not change the id."""
         self.pager = pager
         self.trees = trees
-        """The B+trees. The first has one item for each element. A sorted set has a second, ordered by score."""
+        """The B+trees. The first has one item for each element. Some types have more."""
         self.seed = 0
         """The seed of the hash by which a `FieldMap` is ordered. It is random, so clients cannot cause collisions."""
         self.state = b""
@@ -51,6 +56,10 @@ class Collection:
     def length(self) -> int:
         """Returns the number of elements."""
         return self.trees[0].count
+
+    def add_trees(self, count: int) -> None:
+        """Appends empty trees until there are `count`."""
+        self.trees += [empty_tree(self.pager) for _ in range(len(self.trees), count)]
 
     def fork(self, source: PageSource) -> "Collection":
         """Returns a collection with the same id and elements that can be changed without changing this one, in constant
@@ -65,6 +74,7 @@ class Collection:
     def copy_to(self, copy: "Collection") -> None:
         """Adds all elements to `copy`, a new collection of the same type."""
         copy.seed, copy.state = self.seed, self.state
+        copy.add_trees(len(self.trees))
         for at, tree in enumerate(self.trees):
             target = copy.trees[at]
             if (leaf := tree.only_leaf()) is not None:
@@ -86,11 +96,14 @@ class Collection:
     def encode_root(self) -> EncodedCollection:
         """Returns the root. `encode_pages` must have run to its end."""
         fields: list[Any] = [self.events, self.seed, self.state]
-        footprint = len(self.state)
+        footprints: list[int] = []
         for tree in self.trees:
             top, tree_footprint = tree.encode_top()
             fields.append(top)
-            footprint += tree_footprint
+            footprints.append(tree_footprint)
+        footprint = len(self.state) + sum(footprints)
+        if self.value_type is ValueType.STREAM:
+            footprint -= min(sum(footprints[1:]), footprints[0], UNCOUNTED_GROUP_BYTES_MAX)
         head = ROOT_HEAD.pack(self.value_type, footprint, self.id, self.pager.last_number)
         return EncodedCollection(head + encode_fields(fields), sorted(self.pager.freed), footprint)
 

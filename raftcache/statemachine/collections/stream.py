@@ -40,6 +40,8 @@ class EntryStream:
         """The highest id that `remove` has removed, or `ZERO_ID`."""
         self.entries_added = int.from_bytes(state[2 * STREAM_ID_BYTES :], "big")
         """The number of entries that were ever appended. It stops rising at `INTEGER_MAX`."""
+        self._first_id = b""
+        """A cache for `first_id`, or b""."""
 
     def length(self) -> int:
         """Returns the number of entries."""
@@ -53,11 +55,13 @@ class EntryStream:
 
     def remove(self, entry_id: bytes) -> None:
         """Removes the entry with this id, if there is one."""
+        self._first_id = b""
         if self._tree.remove(entry_id) is not None:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
     def remove_oldest(self, count: int) -> None:
         """Removes the first `count` entries, which must exist, without reading most of them."""
+        self._first_id = b""
         self._tree.remove_range(0, count)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
@@ -72,6 +76,36 @@ class EntryStream:
     def count_up_to(self, entry_id: bytes) -> int:
         """Returns the number of entries whose ids are at most `entry_id`."""
         return self._tree.count if entry_id >= self.last_id else self._tree.rank(entry_id + b"\0")
+
+    def id_at(self, rank: int) -> bytes:
+        """Returns the id of the entry at position `rank`, which must be in `[0, length)`."""
+        return self._tree.item_at(rank)[0]
+
+    def first_id(self) -> bytes:
+        """Returns the id of the oldest entry, or `ZERO_ID` if there is none."""
+        if not self._first_id and self._tree.count:
+            self._first_id = self.id_at(0)
+        return self._first_id or ZERO_ID
+
+    def has_gap_from(self, entry_id: bytes) -> bool:
+        """Returns whether `remove` has removed an entry with this id or a higher one."""
+        return self.max_deleted_id != ZERO_ID and self.max_deleted_id >= entry_id
+
+    def added_up_to(self, entry_id: bytes) -> int:
+        """Returns how many entries with ids up to `entry_id` were ever appended, or -1 if the counters do not tell. The
+        stream must have an entry.
+        """
+        if entry_id == self.last_id:
+            return self.entries_added
+        first_id = self.first_id()
+        if entry_id > first_id or self.has_gap_from(first_id):
+            return -1
+        return self.entries_added - self._tree.count + int(entry_id == first_id)
+
+    def entry(self, entry_id: bytes) -> StreamEntry | None:
+        """Returns the entry with this id, or None."""
+        packed = self._tree.get(entry_id)
+        return None if packed is None else (entry_id, decode_fields(packed))
 
     def entry_at(self, rank: int) -> StreamEntry:
         """Returns the entry at position `rank`, which must be in `[0, length)`."""

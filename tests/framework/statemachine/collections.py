@@ -1,6 +1,11 @@
 """Checks the stored pages of collections, and holds them in a dictionary for tests of the trees alone."""
 
-from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
+from raftcache.statemachine.collections.collection import (
+    UNCOUNTED_GROUP_BYTES_MAX,
+    Collection,
+    decode_collection,
+    new_collection,
+)
 from raftcache.statemachine.collections.nodes import Branch, TreeNode, decode_fields, node_of
 from raftcache.statemachine.collections.pager import PageSource
 from raftcache.statemachine.machine import StateMachine
@@ -85,7 +90,9 @@ def reachable_pages(root: bytes, pages: dict[int, bytes]) -> list[int]:
 
     _, footprint, _, last_number = ROOT_HEAD.unpack_from(root)
     _, _, state, *tops = decode_fields(root[ROOT_HEAD.size :])
-    assert footprint == len(state) + sum(footprint_of(node_of(*top)) for top in tops)
+    first, *others = [footprint_of(node_of(*top)) for top in tops]
+    uncounted = min(sum(others), first, UNCOUNTED_GROUP_BYTES_MAX) if root[0] == ValueType.STREAM else 0
+    assert footprint == len(state) + first + sum(others) - uncounted
     assert len(set(reached)) == len(reached)
     assert max(reached, default=0) <= last_number
     return reached
