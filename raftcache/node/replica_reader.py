@@ -11,7 +11,15 @@ client learns of the result, the caller must do one of these:
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftcache.errors import Corruption, InvalidRequest, NotCached, Unavailable, UnsupportedVersion, error_from_reason
+from raftcache.errors import (
+    CollectionChanged,
+    Corruption,
+    InvalidRequest,
+    NotCached,
+    Unavailable,
+    UnsupportedVersion,
+    error_from_reason,
+)
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.collections.pager import ReadOnlyPages
@@ -217,7 +225,8 @@ class ReplicaReader:
 
         def read(number: int) -> bytes:
             page = self.page(owner, namespace, page_record_key(prefix, number))
-            assert page is not None, "nothing is applied while the pages are read"
+            if page is None:
+                raise CollectionChanged("a large commit is changing the collection")
             return page
 
         return ReadOnlyPages(read)

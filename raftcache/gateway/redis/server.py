@@ -25,8 +25,10 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort, streams
+from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
+from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
+from raftcache.gateway.redis.commands.collections.streams import info as stream_info
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -67,8 +69,9 @@ class RedisServer:
         self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
+        self._waiters = WaiterRegistry(env)
         self._executor = CallExecutor(
-            gateway, node, self.table, env.schedule, loop.call_later, limiter.on_bug, settings
+            gateway, node, self.table, env.schedule, loop.call_later, limiter.on_bug, settings, self._waiters
         )
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         self._blocked = BlockedClients(env, self.dispatcher)
@@ -96,7 +99,11 @@ class RedisServer:
             *ranges.COMMANDS,
             *pops.COMMANDS,
             *algebra.COMMANDS,
-            *streams.COMMANDS,
+            *entries.COMMANDS,
+            *reads.COMMANDS,
+            *pending.COMMANDS,
+            *groups.COMMANDS,
+            *stream_info.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
@@ -119,8 +126,6 @@ class RedisServer:
         self.cut_off: CutOffMonitor = CutOffMonitor(self.services)
         self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)
         env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
-        self._waiters = WaiterRegistry(env)
-        self._executor.on_written = self._waiters.on_written
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
 
     def connect(self, listener: ClientListener) -> RedisConnection:

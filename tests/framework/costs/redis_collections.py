@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from raftcache.config.settings import LimitsSection
+from raftcache.statemachine.collections.consumer_groups import UNKNOWN, PendingEntry, add_group
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
@@ -36,7 +37,9 @@ TYPES = {
     "{t}zset": ValueType.ZSET,
     "{t}stream": ValueType.STREAM,
 }
-"""The keys that hold a large collection when a line names them. The two sets have half of their members in common."""
+"""The keys that hold a large collection when a line names them. The two sets have half of their members in common. The
+first half of the stream is pending in `group`, for the consumers `even` and `odd` in turn.
+"""
 
 LINES = {
     name: f"{name.upper().replace('|', ' ')} {template}"
@@ -68,6 +71,9 @@ LINES = {
     "xtrim to one": "XTRIM {t}stream MAXLEN 1",
     "xadd that trims": "XADD {t}stream MAXLEN half * word word",
     "xread of everything": "XREAD STREAMS {t}stream 0",
+    "xreadgroup of new entries": "XREADGROUP GROUP group new STREAMS {t}stream >",
+    "xreadgroup of pending entries": "XREADGROUP GROUP group odd STREAMS {t}stream 0",
+    "xpending that finds nothing": "XPENDING {t}stream group IDLE 9000000000000 - + 1 odd",
     "sort of a set": "SORT {t}set ALPHA DESC LIMIT 0 1",
     "sort of a sorted set": "SORT {t}zset BY NOSORT GET # STORE {t}other",
     "sort by other keys": "SORT {t}list BY {t}*->f GET {t}* ALPHA",
@@ -93,6 +99,7 @@ REPRESENTATIVE = (
         "lrem of every other",
     ),
     *("ltrim to half", "zadd", "zunion with a set", "xrange", "xtrim to one", "sort of a set", "del of collections"),
+    *("xreadgroup of new entries", "xautoclaim", "xgroup|delconsumer"),
 )
 """Lines that together use every mechanism that bounds the cost of a command on a collection."""
 
@@ -204,6 +211,11 @@ def encoded_collection(stored: Stored) -> tuple[bytes, list[tuple[bytes, int, by
             EntryStream(collection).append(number.to_bytes(8, "big") + bytes(8), [b"f", element])
         else:
             FieldMap(collection).put(element, b"1" if value_type is ValueType.HASH else b"")
+    if value_type is ValueType.STREAM:
+        group = add_group(collection, b"group", (stored.length // 2).to_bytes(8, "big") + bytes(8), UNKNOWN)
+        consumers = [group.add_consumer(name, 0).number for name in (b"even", b"odd")]
+        for number in stored.numbers()[: stored.length // 2]:
+            group.set_pending(PendingEntry(number.to_bytes(8, "big") + bytes(8), consumers[number % 2], 0, 1))
     pages = list(collection.encode_pages())
     return collection.encode_root().root, pages
 
@@ -214,6 +226,19 @@ def filling_of(stored: Stored) -> Iterator[Command]:
     yield [b"DEL", key]
     if stored.key == "{t}stream":
         yield from ([b"XADD", key, b"%d" % number, b"f", stored.element(number)] for number in numbers)
+        yield [b"XGROUP", b"CREATE", key, b"group", b"0"]
+        for number in numbers[: stored.length // 2]:
+            yield [
+                b"XREADGROUP",
+                b"GROUP",
+                b"group",
+                (b"even", b"odd")[number % 2],
+                b"COUNT",
+                b"1",
+                b"STREAMS",
+                key,
+                b">",
+            ]
         return
     name = {"{t}hash": b"HSET", "{t}list": b"RPUSH", "{t}zset": b"ZADD"}.get(stored.key, b"SADD")
     step = max(1, min(sizes.call_pages // 6, sizes.call_bytes // (6 * len(stored.element(0)))))

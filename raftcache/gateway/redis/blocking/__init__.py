@@ -3,7 +3,7 @@
     the client's node                                          the leader's node
 
     `BlockedClients` ── attempt: an ordinary leader call ────► `CallExecutor`
-          │ nothing found     ▲ woken                                │ keys written
+          │ nothing found     ▲ woken                                │ keys filled
           ▼                   │                                      ▼
     `WaiterFeed` ─────────────┴─ waiters added and removed ──► `WaiterRegistry`
 
@@ -12,7 +12,8 @@ element. The client's node knows all its waiters, and tells them to each new lea
 
 - `blocked_clients`: runs a blocking command as a series of attempts, and ends it at its timeout.
 - `feed`: keeps one shard's leader informed of this node's waiters, and receives their wake-ups.
-- `registry`: the waiters of all nodes at a leader, which wakes the oldest when their key is written.
+- `registry`: the waiters of all nodes at a leader, which wakes them for the executor.
+- `queues`: the order of the waiters of each key, and the choice of which to wake.
 - `messages`: what a feed and a registry send each other.
 
 Imports point down this list.

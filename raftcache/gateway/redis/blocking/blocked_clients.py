@@ -80,7 +80,7 @@ class _BlockedAttempt(SlotRequest):
             blocked.client, _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=call.command.writes
         )
         self.needs_leader = True
-        self.keys = call.keys
+        self.keys, self.waiter = call.keys, blocked.id
         self._blocked = blocked
         self._wait_hint: list[bytes] | None = None
 
@@ -264,7 +264,7 @@ class _BlockedCommand(BlockingCommand):
         feed = self._owner.feed_of(shard)
         self.feed = feed
         waiter = KeyWaiter(
-            self.id, namespace, keys, int(wait.value_type), wait.count, self._revision, not self._answered
+            self.id, namespace, keys, int(wait.value_type), wait.count, wait.group, self._revision, not self._answered
         )
         feed.add(waiter, self._since_ns)
 

@@ -39,6 +39,8 @@ class KeyWaiter(Struct, array_like=True):
     """The most elements that the client will remove. 0 means that it only reads, and then every write to its keys after
     `revision` wakes it.
     """
+    group: bytes
+    """The consumer group for which the client takes the entries of a stream."""
     revision: int
     """The shard's revision at the client's last attempt. It matters only if `count` is 0."""
     at_once: bool

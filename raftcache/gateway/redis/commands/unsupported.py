@@ -9,8 +9,7 @@ from typing import Final
 _NAMES: Final = """
 bgrewriteaof bgsave debug dump failover fcall fcall_ro function geoadd geodist geohash geopos georadius georadius_ro
 georadiusbymember georadiusbymember_ro geosearch geosearchstore lastsave latency lcs lolwut migrate module monitor move
-pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof swapdb sync xack xautoclaim
-xclaim xgroup xpending xreadgroup
+pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof swapdb sync
 """
 
 _NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof"

@@ -243,6 +243,8 @@ class LeaderCallSender(Sender):
             client.access.call_user,
             client.access.script_rights,
             size=request.memory(),
+            waiter=request.waiter,
+            part_starts=request.part_starts(),
             deadline_ns=deadline_ns,
         )
 

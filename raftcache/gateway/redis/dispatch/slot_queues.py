@@ -14,6 +14,7 @@ of a round trip per command.
 """
 
 from collections import defaultdict, deque
+from itertools import accumulate
 from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
@@ -45,9 +46,16 @@ class _MergedRequest(SlotRequest):
     def parts(self) -> list[SlotRequest]:
         return self._parts
 
+    def part_starts(self) -> list[int] | None:
+        return list(accumulate([len(part.commands) for part in self._parts[:-1]])) if self.writes else None
+
     def succeed(self, replies: list[bytes]) -> None:
+        """Passes each part its replies, and requeues those that the leader has left out."""
         at = 0
-        for part in self._parts:
+        for position, part in enumerate(self._parts):
+            if at == len(replies):
+                self.owner.requeue(self._parts[position:], IN_FLIGHT_MAX)
+                return
             part.succeed(replies[at : at + len(part.commands)])
             at += len(part.commands)
 

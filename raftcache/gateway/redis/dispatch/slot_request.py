@@ -124,6 +124,8 @@ class SlotRequest:
         """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
+        self.waiter = 0
+        """See `LeaderCall.waiter`."""
         self.read_index: ReadIndex | None = None
         """The read index that requeued reads keep. Only the last of them holds it, so that no newer read gets it."""
 
@@ -194,6 +196,10 @@ class SlotRequest:
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""
         return [self]
+
+    def part_starts(self) -> list[int] | None:
+        """Returns the value of `LeaderCall.part_starts`."""
+        return None
 
     def is_blocking(self) -> bool:
         """Returns whether the request runs a command such as BLPOP: it is retried only in doubt, and without a deadline."""

@@ -8,12 +8,15 @@ Rules of this file:
 - A batch is bounded by its calls, its memory and its time. The calls that do not fit return to the head of the queue.
 - A batch may run while earlier ones of its slot commit. Their keys are *busy* for the whole run. A call that reads a
   busy key is held back until that commit has ended. After a second time, its batch overlaps no other.
+- A call that fills a key wakes its blocked clients at once. Their attempts are the exception to the first rule, because
+  their commands arrived earlier: the batch waits for them and runs them last, so that push and pop commit together.
+  That is a *handoff*. Until then the key is *promised*, and a call that does more than push to it is held back.
 - A retried call is alone in its batch and always commits, because only the log knows whether an earlier attempt did,
   and with which replies.
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
@@ -48,6 +51,9 @@ them. The batch's first call is exempt.
 """
 _LACKS_REPLIES: Final = LEADER_RESULT.encode(LeaderResult([], [], lacks_replies=True))
 
+WaiterId = tuple[int, int]
+"""Identifies a blocked client by its node and its `KeyWaiter.id`."""
+
 
 class CallBatch:
     """Leader calls on one slot and namespace that commit together. A call that cannot write is a batch by itself."""
@@ -73,6 +79,14 @@ class CallBatch:
         """The calls that wait for this batch to end."""
         self.held_scripts: set[bytes] = set()
         """The sources of the scripts that have met one of `busy_keys` while they ran."""
+        self.woken: dict[WaiterId, bool] = {}
+        """The clients that the batch has woken and not served yet, oldest first, each with whether it is still awaited."""
+        self.woken_count = 0
+        self.woken_keys: set[bytes] = set()
+        """The keys for which the batch has ever woken a client."""
+        self.resume: Callable[[], None] | None = None
+        """Continues the batch while it waits for woken clients, and is otherwise None."""
+        self.has_waited = False
         self.has_ended = False
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
@@ -142,8 +156,42 @@ class CallBatch:
                 view.awaited_keys = batch.busy_keys
                 raise KeysBusy("the script has read a key that an earlier commit is changing")
 
+    def may_hand_off(self, view: BatchView) -> bool:
+        """Returns whether the attempts of blocked clients may join this run of the batch."""
+        is_ordinary = self.holds_slot and self.latch is None and view.reader.wait_for_pages is None
+        first = self.finished[0] if self.finished else self.unfinished[0] if self.unfinished else None
+        return is_ordinary and first is not None and not first.alone
+
+    def stop_waiting_for(self, waiter: WaiterId) -> None:
+        """Notes that the attempt of a woken client is in the queue, or will not come."""
+        if waiter in self.woken:
+            self.woken[waiter] = False
+            resume = self.resume
+            if resume is not None and not any(self.woken.values()):
+                self.resume = None
+                resume()
+
+    def take_attempts(self) -> None:
+        """Moves the attempts of the woken clients from the queue into the batch, the oldest client's first."""
+        attempts: dict[WaiterId, RunningCall] = {}
+        for _ in range(len(self.queue)):
+            run = self.queue.popleft()
+            waiter = run.call.from_node, run.call.waiter
+            if waiter in self.woken and waiter not in attempts and not run.alone:
+                attempts[waiter] = run
+            else:
+                self.queue.append(run)
+        self.unfinished.extend([attempts[each] for each in self.woken if each in attempts])
+        self.woken = {}
+
     def hold_call(self, view: BatchView) -> None:
-        """Makes the running call begin again when the earlier batch whose keys it needs has ended."""
+        """Makes the running call begin again when the batch whose keys it needs has ended. At a promised key, a pipeline
+        begins again at once instead, and ends before the part that needs the key.
+        """
+        if view.awaited_keys is None:
+            if not self.unfinished[0].maybe_cut():
+                self.held.append(self.unfinished.popleft())
+            return
         run = self.unfinished.popleft()
         awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)
         if run.failure is not None:  # Only a script reports a busy key in this way.

@@ -167,6 +167,8 @@ class Wait:
     """
     first_key_only: bool = False
     """Whether the command waits only for its first key, because the others are destinations."""
+    group: bytes = b""
+    """The consumer group for which a command takes entries of a stream."""
 
 
 class RedisCommand(Generic[AnyClient]):
@@ -195,6 +197,7 @@ class RedisCommand(Generic[AnyClient]):
         pipelined: bool = False,
         serves_in_steps: bool = False,
         pauses: bool = False,
+        only_pushes: bool = False,
         needs: RequiredRight | None = None,
         access: str = "",
         reads_if: Callable[[*Ts], bool] | None = None,
@@ -269,6 +272,8 @@ class RedisCommand(Generic[AnyClient]):
         is_cheap = fast_path is not None or ("fast" in self.flags and self.arity > 0 and declares_keys)
         self.is_brief: bool = is_cheap and not pauses
         """Whether the command needs no pause, and so no stack of its own, if it has few arguments."""
+        self.only_pushes = only_pushes
+        """Whether the command adds to a queue, and need not wait until woken clients have taken their elements."""
         self.limits_arguments: bool = any([serve and not serves_in_steps, waits, reads_if, reads_any_key_if])
         """Whether the client's node handles all arguments in one step, as for BLPOP, WATCH, SET or SORT."""
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
@@ -385,6 +390,8 @@ def _run(command: RedisCommand[Any], view: SlotView, arguments: list[bytes]) -> 
                 raise refusal(
                     f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
                 )
+            if view.promised_keys and not command.only_pushes:
+                view.check_not_promised(key)
     view.may_add = command.creates_keys
     return command.parser.call(command.run, arguments, view)
 

@@ -31,7 +31,7 @@ Rules of this file:
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -60,7 +60,7 @@ from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.pausing import pause
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, Fetch, RunningCall
-from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView, ViewEntry
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
@@ -68,6 +68,7 @@ from raftcache.shard.request import Latch, Reply, Request
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shares import Resource
+from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.operations import (
     CheckUnchanged,
     CheckUnchangedResult,
@@ -92,6 +93,32 @@ needs about ten iterations of the event loop.
 """
 LINK_POLL_SECONDS: Final = 0.02
 """The time between two checks of a congested link. At 1 Gbit/s it sends 2.5 MB meanwhile."""
+HANDOFF_SECONDS: Final = 0.1
+"""How long a batch waits for the attempts of the clients that it has woken. Its slot stands still meanwhile."""
+
+
+class Waiters:
+    """The blocked clients as the executor sees them. Like `PageSource`, it is a base class and not a `Protocol`."""
+
+    def hand_off(self, batch: CallBatch, key: bytes, collection: Collection) -> None:
+        """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `batch.woken`."""
+        raise NotImplementedError
+
+    def waited_keys(self, batch: CallBatch, keys: list[bytes]) -> list[bytes]:
+        """Returns those of `keys` for which a client waits in the namespace of `batch`, without duplicates."""
+        raise NotImplementedError
+
+    def on_attempt(self, call: LeaderCall) -> None:
+        """Notes that the attempt of a woken client has run."""
+        raise NotImplementedError
+
+    def on_late(self, batch: CallBatch) -> None:
+        """Makes `batch` stop waiting for the attempts that have not come."""
+        raise NotImplementedError
+
+    def on_written(self, shard_id: ShardId, namespace: int, keys: list[bytes]) -> None:
+        """Wakes the clients that wait for `keys`, which a commit has filled."""
+        raise NotImplementedError
 
 
 class CallExecutor:
@@ -106,6 +133,7 @@ class CallExecutor:
         call_later: Callable[[float, Callable[[], None]], object],
         on_bug: Callable[[Exception], None],
         settings: RedisSection,
+        waiters: Waiters,
     ) -> None:
         """The executor calls `schedule` when it has work. The owner must then call `turn`, which works for about
         `redis.turn_us` at most, and afterwards `submit`.
@@ -122,8 +150,7 @@ class CallExecutor:
         self._schedule = schedule
         self._call_later = call_later
         self._on_bug = on_bug
-        self.on_written: Callable[[ShardId, int, Iterable[bytes]], None] | None = None
-        """Called after each successful commit with the shard, the namespace and the keys that got new values."""
+        self._waiters = waiters
         self._batches: dict[tuple[int, int, int], list[CallBatch]] = {}
         """The batches in progress by shard, slot and namespace, oldest first. Each list has one queue of calls."""
         self._stamped: dict[tuple[int, int], RunningCall] = {}
@@ -217,6 +244,8 @@ class CallExecutor:
         batches = self._batches.setdefault((call.shard, call.slot, call.namespace), [])
         queue = batches[0].queue if batches else deque()
         queue.append(run)
+        if call.waiter and batches:
+            batches[-1].stop_waiting_for((call.from_node, call.waiter))
         self._maybe_start_batch(batches, queue)
 
     def _maybe_start_batch(self, batches: list[CallBatch], queue: deque[RunningCall]) -> None:
@@ -326,7 +355,7 @@ class CallExecutor:
             now_ns = self._gateway.clock.monotonic_ns()
             reader = ReplicaReader(self._node.require_engine(), batch.shard, now_ns + batch.ahead_ns, batch.read_index)
             view = batch.begin(reader, now_ns)
-        while batch.unfinished:
+        while batch.unfinished or (batch.woken_keys and batch.operations is None and self._take_woken(batch, view)):
             run = batch.unfinished[0]
             try:
                 if not self._run_call(batch, view, run):
@@ -361,7 +390,39 @@ class CallExecutor:
             if self._is_turn_over() and (batch.unfinished or (view.changed and self._turn_bytes > TURN_BYTES_MAX)):
                 self._make_due(batch)
                 return
-        self._commit(batch, view)
+        if batch.resume is None:
+            self._commit(batch, view)
+
+    def _take_woken(self, batch: CallBatch, view: BatchView) -> bool:
+        """Adds the attempts of woken clients to a batch whose calls have all run, and returns whether there were any.
+        If some have not come yet, it sets `batch.resume` instead.
+        """
+        while not batch.unfinished:
+            for key in sorted(view.promised_keys):  # A client that has taken nothing passes its turn on.
+                self._hand_off(batch, view, key, view.changed.get(key))
+            if not batch.woken:
+                return False
+            if any(batch.woken.values()):
+                batch.resume = partial(self._make_due, batch)
+                if not batch.has_waited:
+                    batch.has_waited = True
+                    self._call_later(HANDOFF_SECONDS, partial(self._waiters.on_late, batch))
+                return False
+            batch.take_attempts()
+        return True
+
+    def _on_filled(self, batch: CallBatch, shared: BatchView, view: SlotView) -> None:
+        """Wakes the clients that wait for the keys which a call has filled, and promises them those keys."""
+        keys, view.filled_keys = view.filled_keys, []
+        shared.filled_keys += keys
+        for key in self._waiters.waited_keys(batch, keys):
+            self._hand_off(batch, shared, key, view.find(key))
+            if key in batch.woken_keys and key not in view.promised_keys:
+                view.promised_keys = view.promised_keys | {key}
+
+    def _hand_off(self, batch: CallBatch, view: BatchView, key: bytes, item: ViewEntry | None) -> None:
+        if item is not None and item.collection is not None and batch.may_hand_off(view):
+            self._waiters.hand_off(batch, key, item.collection)
 
     def _commit(self, batch: CallBatch, view: BatchView) -> None:
         """Requests the next of the batch's `final_operations`, or sends the responses if there is none."""
@@ -409,11 +470,13 @@ class CallExecutor:
             batch.check_scripts(shared, call)
         view = run.view or run.begin(shared)
         shared.reader.wait_for_pages = partial(self._suspend, batch, shared, run, view) if view.may_suspend else None
-        if run.has_next_command() and batch.is_full(shared, now_ns):
+        if run.has_next_command() and batch.is_full(shared, 0 if call.waiter else now_ns):
             batch.postpone_unfinished()
             return True
         while run.has_next_command():
             if run.steps is None:
+                if view.filled_keys and run.is_between_parts():
+                    self._on_filled(batch, shared, view)
                 view.position, view.protocol = len(run.replies), call.protocol
                 reply = self._table.run(view, call.commands[view.position])
                 if isinstance(reply, DeferredReply):
@@ -433,6 +496,10 @@ class CallExecutor:
         if view.undoes_creation():
             batch.postpone_unfinished()
             return True
+        if call.waiter:
+            self._waiters.on_attempt(call)
+        if view.filled_keys:
+            self._on_filled(batch, shared, view)
         run.end(view)
         batch.finish_call()
         self._turn_bytes += len(run.response)
@@ -590,8 +657,8 @@ class CallExecutor:
             if is_large:
                 self._release_when_sent(run)
         self._end(batch)
-        if batch.view is not None and batch.view.written and self.on_written is not None:
-            self.on_written(batch.shard, batch.namespace, batch.view.written)
+        if batch.view is not None and batch.view.filled_keys:
+            self._waiters.on_written(batch.shard, batch.namespace, batch.view.filled_keys)
 
     def _release_when_sent(self, run: RunningCall) -> None:
         """Frees the memory of a call once its link has caught up. The link would drop the responses that pile up."""

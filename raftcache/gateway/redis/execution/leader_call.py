@@ -43,6 +43,12 @@ class LeaderCall:
     """The memory of the commands in bytes."""
     transfer: int = 0
     """The number under which the leader may fetch the commands (`call_transfer`), or 0 if they are complete."""
+    waiter: int = 0
+    """The `KeyWaiter.id` of the blocked client whose attempt this is, or 0."""
+    part_starts: list[int] | None = None
+    """The positions in `commands` at which the later commands or transactions of a pipeline begin. The leader may end the
+    call at any of them, and the sender then sends the rest again.
+    """
     deadline_ns: Local[int] = 0
     """When the call has waited too long. It moves on as the call makes progress."""
     from_node: Local[int] = 0

@@ -6,6 +6,7 @@ go on. That takes quadratic time if each run finds just one more page. So after 
 or under WATCH.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from itertools import islice
 from random import Random
@@ -140,6 +141,20 @@ class RunningCall:
                 meter.restart()
                 meter.close()
         self._untried = untried + missing[::-1]
+
+    def is_between_parts(self) -> bool:
+        """Returns whether the run has reached the end of the call, or of one of its parts."""
+        starts, done = self.call.part_starts or [], len(self.replies)
+        return done == len(self.call.commands) or bisect_left(starts, done) < bisect_right(starts, done)
+
+    def maybe_cut(self) -> bool:
+        """Discards the run, and drops the call's parts from the running one on. Returns False if that is the first."""
+        call = self.call
+        earlier = [start for start in call.part_starts or [] if start <= len(self.replies)]
+        if earlier:
+            call.commands, call.part_starts = call.commands[: earlier[-1]], earlier[:-1]
+        self.reset()
+        return bool(earlier)
 
     def has_next_command(self) -> bool:
         """Returns whether the run has another command to execute. It has none once a watched key has changed."""

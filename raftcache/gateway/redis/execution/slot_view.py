@@ -131,7 +131,13 @@ class BatchView:
         self.busy_keys: list[set[bytes]] = []
         """The keys of each earlier batch that was committing when this one began."""
         self.awaited_keys: set[bytes] | None = None
-        """The item of `busy_keys` that has last raised `KeysBusy`."""
+        """The item of `busy_keys` that has last raised `KeysBusy`, or None if that was a promised key."""
+        self.filled_keys: list[bytes] = []
+        """The keys of the collections that the calls have changed in a way that may wake a blocked client."""
+        self.promised_keys: set[bytes] = set()
+        """The filled keys whose elements go to clients that the batch has woken (see `batch`). It is replaced, and never
+        changed.
+        """
         self.grows = False
         """Whether the batch may add data. If not, it can commit on a full disk. `CommitBuilder` may still set it."""
 
@@ -195,6 +201,10 @@ class SlotView:
         """
         self.wait_hint: list[bytes] = []
         """See `LeaderResult.wait_hint`."""
+        self.filled_keys: list[bytes] = []
+        """The keys that the commands have filled since the executor last took them."""
+        self.promised_keys = batch.promised_keys
+        """`BatchView.promised_keys`, with those of the call's earlier parts."""
         self.may_suspend = False
         """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
         self.is_suspended = False
@@ -291,6 +301,12 @@ class SlotView:
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
         return CollectionPages(self._batch.reader, self.call, self.meter, stored)
+
+    def check_not_promised(self, key: bytes) -> None:
+        """Raises `KeysBusy` if the command must let a woken client go first."""
+        if key in self.promised_keys and not self.call.waiter:
+            self._batch.awaited_keys = None
+            raise KeysBusy("the command uses a key for which a blocked client has been woken")
 
     def stored_keys(self) -> set[bytes]:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
@@ -424,7 +440,7 @@ class SlotView:
 
     def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
         """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream or a bitmap. `event` is
-        the name of the keyspace event, such as `hset`. No other key may hold the collection when the command ends.
+        the name of the keyspace event, such as `hset`. A change without one wakes no blocked client. No other key may hold the collection when the command ends.
 
         Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
         default TTL.
@@ -437,8 +453,10 @@ class SlotView:
             expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
         # An overwrite fills the log as an insertion does, and must leave a full disk's reserve to the deletes.
         self._has_added = self._has_added or self.may_add
-        if event not in collection.events:
+        if event and event not in collection.events:
             collection.events.append(event)
+        if event:
+            self.filled_keys.append(key)
         self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection))
 
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
@@ -519,7 +537,7 @@ class SlotView:
     def merge(self) -> None:
         """Adds the call's reads and writes to its batch, for the later calls and the commit."""
         batch = self._batch
-        batch.grows = batch.grows or self._has_added
+        batch.grows, batch.promised_keys = batch.grows or self._has_added, self.promised_keys
         batch.ttl_ms = min(batch.ttl_ms or self.ttl_ms, self.ttl_ms or batch.ttl_ms)
         if batch.stored or batch.changed:
             batch.stored.update(self._stored)

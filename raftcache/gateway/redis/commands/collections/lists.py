@@ -267,8 +267,8 @@ _ADDS: Final = "write denyoom fast"
 _BLOCKING_MOVE: Final = "write denyoom blocking"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("lpush", _ADDS, KEY + VALUES + _LEFT, _push, access="w"),
-    RedisCommand("rpush", _ADDS, KEY + VALUES + _RIGHT, _push, access="w"),
+    RedisCommand("lpush", _ADDS, KEY + VALUES + _LEFT, _push, access="w", only_pushes=True),
+    RedisCommand("rpush", _ADDS, KEY + VALUES + _RIGHT, _push, access="w", only_pushes=True),
     RedisCommand("lpushx", _ADDS, KEY + VALUES + _LEFT, _pushx, access="w"),
     RedisCommand("rpushx", _ADDS, KEY + VALUES + _RIGHT, _pushx, access="w"),
     RedisCommand("lpop", "write fast", KEY + _COUNT + _LEFT, _pop),

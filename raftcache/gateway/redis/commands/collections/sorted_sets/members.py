@@ -172,7 +172,7 @@ def _score_text(encoded: bytes) -> bytes:
 _WITH_SCORE: Final = optional(lambda argument: parse_keyword(argument, {b"WITHSCORE": True}), arity_error=True)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("zadd", "write denyoom fast", KEY + OPTIONS.at_least(2).checked(check_value), _zadd),
+    RedisCommand("zadd", "write denyoom fast", KEY + OPTIONS.at_least(2).checked(check_value), _zadd, only_pushes=True),
     RedisCommand("zincrby", "write denyoom fast", KEY + STRING + VALUE, _zincrby),
     RedisCommand("zrem", "write fast", KEY + STRINGS, _zrem),
     RedisCommand("zcard", "readonly fast", KEY, _zcard),

@@ -11,6 +11,7 @@ from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
+from raftcache.statemachine.model.limits import INTEGER_MAX
 
 ID_PARTS: Final = Struct(">QQ")
 """The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
@@ -18,19 +19,32 @@ ID_PART_MAX: Final = (1 << 64) - 1
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
-_INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 
 
-def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
-    """Parses a stream id such as `5-1` into 16 bytes. An id without a sequence number, such as `5`, gets
-    `missing_sequence`. Raises: `CommandError`.
+def maybe_parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
+    """Parses a stream id such as `5-1` into 16 bytes, or returns b"" if it is none. An id without a sequence number, such
+    as `5`, gets `missing_sequence`.
     """
     match = _ID.fullmatch(argument) if len(argument) <= _ID_TEXT_BYTES_MAX else None
     if match is not None:
         time_ms, sequence = int(match[1]), int(match[2] or missing_sequence)
         if time_ms <= ID_PART_MAX and sequence <= ID_PART_MAX:
             return ID_PARTS.pack(time_ms, sequence)
-    raise CommandError(_INVALID_ID)
+    return b""
+
+
+def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
+    """Is `maybe_parse_id` for an argument that must be an id. Raises: `CommandError`."""
+    if entry_id := maybe_parse_id(argument, missing_sequence):
+        return entry_id
+    raise CommandError("ERR Invalid stream ID specified as stream command argument")
+
+
+def parse_id_or_extreme(argument: bytes, missing_sequence: int = 0) -> bytes:
+    """Like `parse_id`, but accepts `-` and `+` for the lowest and the highest id."""
+    if argument in (b"-", b"+"):
+        return ZERO_ID if argument == b"-" else MAX_ID
+    return parse_id(argument, missing_sequence)
 
 
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
@@ -38,26 +52,23 @@ def shifted_id(entry_id: bytes, distance: int) -> bytes:
     return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
 
 
+def parse_start(argument: bytes) -> bytes:
+    """Returns the lowest id that the start of an interval includes. Raises: `CommandError`."""
+    if not argument.startswith(b"("):
+        return parse_id_or_extreme(argument)
+    if (excluded := parse_id(argument[1:])) == MAX_ID:
+        raise CommandError("ERR invalid start ID for the interval")
+    return shifted_id(excluded, 1)
+
+
 def parse_interval(start: bytes, end: bytes) -> tuple[bytes, bytes]:
     """Returns the lowest and the highest id that the bounds of XRANGE include. Raises: `CommandError`."""
-    first = _parse_bound(start, 0)
-    if start.startswith(b"("):
-        if first == MAX_ID:
-            raise CommandError("ERR invalid start ID for the interval")
-        first = shifted_id(first, 1)
-    last = _parse_bound(end, ID_PART_MAX)
-    if end.startswith(b"("):
-        if last == ZERO_ID:
-            raise CommandError("ERR invalid end ID for the interval")
-        last = shifted_id(last, -1)
-    return first, last
-
-
-def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
-    """Parses a bound of XRANGE like `parse_id`, but accepts `-` and `+`, and ignores a leading `(`."""
-    if argument in (b"-", b"+"):
-        return ZERO_ID if argument == b"-" else MAX_ID
-    return parse_id(argument.removeprefix(b"("), missing_sequence)
+    first = parse_start(start)
+    if not end.startswith(b"("):
+        return first, parse_id_or_extreme(end, ID_PART_MAX)
+    if (excluded := parse_id(end[1:], ID_PART_MAX)) == ZERO_ID:
+        raise CommandError("ERR invalid end ID for the interval")
+    return first, shifted_id(excluded, -1)
 
 
 class AddOptions:
@@ -133,37 +144,38 @@ def check_entry(limits: LimitsSection, key: bytes, options: ArgumentReader) -> N
 
 
 class ReadOptions:
-    """The options of XREAD."""
+    """The options of XREAD or XREADGROUP."""
 
     def __init__(self, options: ArgumentReader) -> None:
-        """Parses the arguments of XREAD, except for its ids. Raises: `CommandError`."""
-        self.count = 0
-        """The most entries to return of each stream, or 0 for all."""
+        """Parses the arguments, except for the ids. Raises: `CommandError`."""
+        self.count: int = INTEGER_MAX
+        """The most entries to return of each stream."""
         self.block_ms = -1
         """The value of BLOCK, in which 0 means for ever, or -1 without that option."""
+        self.has_group = False
+        self.group = self.consumer = b""
+        self.needs_ack = True
+        is_xread = options.name == "xread"
         while not options.accept(b"STREAMS", 1):
             if options.accept(b"COUNT"):
-                self.count = max(0, options.integer())
+                self.count = max(0, options.integer()) or INTEGER_MAX
             elif options.accept(b"BLOCK"):
                 self.block_ms = parse_timeout_ms(options.take())
-            elif name := (options.accept_any((b"GROUP",), 2) or options.accept_any((b"NOACK",))).decode():
-                raise CommandError(f"ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.")
-            else:
+            elif not (name := (options.accept_any((b"GROUP",), 2) or options.accept_any((b"NOACK",))).decode()):
                 raise CommandError(SYNTAX_ERROR)
+            elif is_xread:
+                raise CommandError(f"ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.")
+            elif name == "GROUP":
+                self.has_group, self.group, self.consumer = True, options.take(), options.take()
+            else:
+                self.needs_ack = False
         streams, odd = divmod(options.left(), 2)
         if odd:
             raise CommandError(
-                "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
+                f"ERR Unbalanced '{options.name}' list of streams: for each stream key an ID or "
+                f"'{'$' if is_xread else '>'}' must be specified."
             )
+        if not (is_xread or self.has_group):
+            raise CommandError("ERR Missing GROUP option for XREADGROUP")
         self.keys = options.take_many(streams)
         self.ids = options.rest()
-
-
-def keys_of_xread(options: ArgumentReader) -> list[bytes]:
-    """Returns the keys of an XREAD, or an empty list if its options are invalid. As in Redis, the command then fails
-    only when it runs.
-    """
-    try:
-        return ReadOptions(options).keys
-    except CommandError:
-        return []

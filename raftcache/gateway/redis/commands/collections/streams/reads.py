@@ -1,0 +1,160 @@
+"""XREAD and XREADGROUP, which read the entries that follow an id, and may wait for them."""
+
+from typing import Final
+
+from raftcache.gateway.redis.commands.collections.replies import ARRAY, MAP, ReplyBuilder
+from raftcache.gateway.redis.commands.collections.streams.arguments import ReadOptions, parse_id, shifted_id
+from raftcache.gateway.redis.commands.collections.streams.lookup import (
+    NO_KEY_OR_GROUP,
+    GroupMember,
+    entries_reply,
+    entry_reply,
+    require_group,
+    stream_at,
+)
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Wait
+from raftcache.gateway.redis.execution.pausing import paced
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.syntax import OPTIONS, ArgumentReader
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, CommandError, EncodedReply
+from raftcache.statemachine.collections.consumer_groups import UNKNOWN, PendingEntry
+from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, format_id
+from raftcache.statemachine.model.limits import INTEGER_MAX
+from raftcache.statemachine.model.results import ValueType
+
+_NO_GROUP: Final = NO_KEY_OR_GROUP + " in XREADGROUP with GROUP option"
+_MEANINGLESS_ID: Final = (
+    "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
+    "specifying a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty result set."
+)
+
+
+class _StreamsReply(ReplyBuilder):
+    """The reply of both commands: the key and the entries of each stream that has some."""
+
+    def __init__(self, view: SlotView) -> None:
+        super().__init__(view, MAP if view.protocol == 3 else ARRAY)
+        self._is_map: bool = view.protocol == 3
+
+    def add_stream(self, key: bytes, entries: EncodedReply) -> None:
+        self.add([key, entries] if self._is_map else [[key, entries]])
+
+    def finish_or_nil(self) -> object:
+        return self.finish() if self.count else NULL_ARRAY
+
+
+def _xread(view: SlotView, reader: ArgumentReader) -> object:
+    """Runs XREAD once, without waiting."""
+    options = ReadOptions(reader)
+    after = [_id_to_read_after(view, key, options.ids[at]) for at, key in enumerate(paced(options.keys))]
+    reply = _StreamsReply(view)
+    for at, key in enumerate(paced(options.keys)):
+        stream = stream_at(view, key, counted=True)
+        lo, hi = stream.count_up_to(after[at]), stream.length()
+        if lo < hi:
+            reply.add_stream(key, entries_reply(view, stream, lo, min(hi, lo + options.count)))
+    if options.block_ms >= 0 and not reply.count:
+        # Repeated with `$`, the command would never find an entry.
+        view.wait_for_writes([format_id(after[at]) if each == b"$" else each for at, each in enumerate(options.ids)])
+    return reply.finish_or_nil()
+
+
+def _id_to_read_after(view: SlotView, key: bytes, given: bytes) -> bytes:
+    """Returns the id for which an argument of XREAD stands. Raises: `CommandError`, also if `key` holds no stream."""
+    stream = stream_at(view, key)
+    if given == b">":
+        raise CommandError(
+            "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+        )
+    if given == b"+":
+        return shifted_id(stream.id_at(stream.length() - 1), -1) if stream.length() else ZERO_ID
+    return stream.last_id if given == b"$" else parse_id(given)
+
+
+def _xreadgroup(view: SlotView, reader: ArgumentReader) -> object:
+    """Runs XREADGROUP once, without waiting."""
+    options, after = ReadOptions(reader), []
+    for at, key in enumerate(paced(options.keys)):
+        require_group(stream_at(view, key), key, options.group, _NO_GROUP)
+        given = options.ids[at]
+        if given in (b"$", b"+"):
+            raise CommandError(_MEANINGLESS_ID.format(given.decode()))
+        after.append(MAX_ID if given == b">" else parse_id(given))
+    reply = _StreamsReply(view)
+    for at, key in enumerate(paced(options.keys)):
+        stream = stream_at(view, key, counted=True)
+        member = GroupMember(view, key, stream, require_group(stream, key, options.group, _NO_GROUP), options.consumer)
+        if after[at] != MAX_ID:
+            reply.add_stream(key, _deliver_again(view, member, shifted_id(after[at], 1), options.count))
+        elif (lo := stream.count_up_to(member.group.last_id)) < stream.length():
+            reply.add_stream(key, _deliver(view, member, lo, min(stream.length(), lo + options.count), options))
+        member.finish()
+    return reply.finish_or_nil()
+
+
+def _deliver(view: SlotView, member: GroupMember, lo: int, hi: int, options: ReadOptions) -> EncodedReply:
+    """Returns the entries at the positions `[lo, hi)`, which are new to the group, and makes them pending."""
+    reply, stream, group = ReplyBuilder(view), member.stream, member.group
+    for entries in stream.chunks(lo, hi):
+        reply.add([entry_reply(view, entry) for entry in entries])
+        for entry_id, _ in entries:
+            group.entries_read = _count_read(stream, group.entries_read, group.last_id, entry_id)
+            group.last_id = entry_id
+            if options.needs_ack:
+                group.set_pending(PendingEntry(entry_id, member.consumer.number, member.now_ms, 1))
+    member.has_changed_group = True
+    if options.needs_ack:
+        member.consumer.active_ms = member.now_ms
+    return reply.finish()
+
+
+def _count_read(stream: EntryStream, entries_read: int, last_id: bytes, next_id: bytes) -> int:
+    """Returns a group's count of entries read after it has moved on from `last_id` to the entry `next_id`."""
+    if entries_read != UNKNOWN and last_id >= stream.first_id() and not stream.has_gap_from(last_id):
+        return min(entries_read + 1, INTEGER_MAX)
+    return stream.added_up_to(next_id)
+
+
+def _deliver_again(view: SlotView, member: GroupMember, first: bytes, count: int) -> EncodedReply:
+    """Returns up to `count` of the consumer's pending entries from the id `first` on, a deleted one without fields."""
+    reply = ReplyBuilder(view)
+    for pending in member.group.pending_entries(member.consumer, first):
+        entry = member.stream.entry(pending.id)
+        reply.add([[format_id(pending.id), NULL_ARRAY] if entry is None else entry_reply(view, entry)])
+        if entry is not None:
+            pending.delivered_ms, pending.delivery_count = member.now_ms, min(pending.delivery_count + 1, INTEGER_MAX)
+            member.group.set_pending(pending)
+            member.has_changed_group = True
+        if reply.count == count:
+            break
+    return reply.finish()
+
+
+def _keys(reader: ArgumentReader) -> list[bytes]:
+    """Returns the command's keys, or none if its options are invalid. As in Redis, it then fails only when it runs."""
+    try:
+        return ReadOptions(reader).keys
+    except CommandError:
+        return []
+
+
+def _waits(reader: ArgumentReader) -> Wait | None:
+    options = ReadOptions(reader)
+    if options.block_ms < 0:
+        return None
+    return Wait(ValueType.STREAM, options.block_ms, options.count if options.has_group else 0, group=options.group)
+
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand(
+        name,
+        flags + " blocking movablekeys",
+        OPTIONS.at_least(count),
+        run,
+        find_keys=_keys,
+        waits=_waits,
+        needs=RequiredRight.KEYS,
+    )
+    for name, flags, count, run in [("xread", "readonly", 3, _xread), ("xreadgroup", "write", 6, _xreadgroup)]
+]
