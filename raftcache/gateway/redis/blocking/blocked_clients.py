@@ -263,8 +263,17 @@ class _BlockedCommand(BlockingCommand):
         keys = [key] if wait.first_key_only else list(dict.fromkeys(self.call.keys))
         feed = self._owner.feed_of(shard)
         self.feed = feed
+        destinations, value_type = self.call.keys[1:] if wait.first_key_only else [], int(wait.value_type)
         waiter = KeyWaiter(
-            self.id, namespace, keys, int(wait.value_type), wait.count, wait.group, self._revision, not self._answered
+            self.id,
+            namespace,
+            keys,
+            destinations,
+            value_type,
+            wait.count,
+            wait.group,
+            self._revision,
+            not self._answered,
         )
         feed.add(waiter, self._since_ns)
 

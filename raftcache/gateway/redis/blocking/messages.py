@@ -33,6 +33,8 @@ class KeyWaiter(Struct, array_like=True):
     namespace: int
     keys: list[bytes]
     """The keys for which the client waits, without duplicates."""
+    destinations: list[bytes]
+    """The keys to which it will move what it takes."""
     value_type: int
     """The `ValueType` that a key must have to wake the client."""
     count: int

@@ -77,6 +77,7 @@ class Registration:
         self.node = node
         self.id: int = waiter.id
         self.namespace: int = waiter.namespace
+        self.destinations: list[bytes] = waiter.destinations
         self.count: int = waiter.count
         self.revision: int = waiter.revision
         self.seniority: tuple[int, int] = (since_ns, arrival)

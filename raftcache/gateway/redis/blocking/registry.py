@@ -78,7 +78,7 @@ class WaiterRegistry(Waiters):
                 available = 0  # A page is cold, for example. The commit brings another look.
             for each in queue.wake(available, 0, HANDOFF_WAITERS_MAX - batch.woken_count):
                 batch.woken_count += 1
-                batch.woken_keys.add(key)
+                batch.woken_keys.setdefault(key, []).extend(each.destinations)
                 each.batch, batch.woken[each.node.id, each.id] = batch, each.node.late_until_ns <= now_ns
         shard.send_wake_ups(now_ns)
 

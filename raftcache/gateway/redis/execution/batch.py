@@ -82,8 +82,8 @@ class CallBatch:
         self.woken: dict[WaiterId, bool] = {}
         """The clients that the batch has woken and not served yet, oldest first, each with whether it is still awaited."""
         self.woken_count = 0
-        self.woken_keys: set[bytes] = set()
-        """The keys for which the batch has ever woken a client."""
+        self.woken_keys: dict[bytes, list[bytes]] = {}
+        """The keys for which the batch has ever woken a client, each with the destinations of those clients."""
         self.resume: Callable[[], None] | None = None
         """Continues the batch while it waits for woken clients, and is otherwise None."""
         self.has_waited = False

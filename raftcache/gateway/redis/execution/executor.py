@@ -33,6 +33,7 @@ Rules of this file:
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
@@ -398,8 +399,10 @@ class CallExecutor:
         If some have not come yet, it sets `batch.resume` instead.
         """
         while not batch.unfinished:
-            for key in sorted(view.promised_keys):  # A client that has taken nothing passes its turn on.
-                self._hand_off(batch, view, key, view.changed.get(key))
+            # As in Redis, a key serves all the clients that it can before the keys to which they have moved elements.
+            for key in dict.fromkeys(chain(batch.woken_keys, *batch.woken_keys.values())):
+                if not batch.woken:
+                    self._hand_off(batch, view, key, view.changed.get(key))
             if not batch.woken:
                 return False
             if any(batch.woken.values()):
@@ -415,10 +418,10 @@ class CallExecutor:
         """Wakes the clients that wait for the keys which a call has filled, and promises them those keys."""
         keys, view.filled_keys = view.filled_keys, []
         shared.filled_keys += keys
-        for key in self._waiters.waited_keys(batch, keys):
+        for key in [] if view.call.waiter and batch.woken_keys else self._waiters.waited_keys(batch, keys):
             self._hand_off(batch, shared, key, view.find(key))
-            if key in batch.woken_keys and key not in view.promised_keys:
-                view.promised_keys = view.promised_keys | {key}
+            if key in batch.woken_keys:
+                view.promised_keys = view.promised_keys.union([key], batch.woken_keys[key])
 
     def _hand_off(self, batch: CallBatch, view: BatchView, key: bytes, item: ViewEntry | None) -> None:
         if item is not None and item.collection is not None and batch.may_hand_off(view):

@@ -135,9 +135,7 @@ class BatchView:
         self.filled_keys: list[bytes] = []
         """The keys of the collections that the calls have changed in a way that may wake a blocked client."""
         self.promised_keys: set[bytes] = set()
-        """The filled keys whose elements go to clients that the batch has woken (see `batch`). It is replaced, and never
-        changed.
-        """
+        """The keys that the batch's woken clients will change (see `batch`). The set is replaced, and never changed."""
         self.grows = False
         """Whether the batch may add data. If not, it can commit on a full disk. `CommitBuilder` may still set it."""
 

@@ -7,6 +7,7 @@ import pytest
 from raftcache.clock import NS_PER_MS
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
+from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import Comparison
@@ -28,6 +29,7 @@ WAKE_UPS: list[tuple[str, list[Words], object]] = [
     ("BZMPOP 0 1 {t}q MIN COUNT 2", ["ZADD {t}q 1 a"], [b"{t}q", [[b"a", b"1"]]]),
     ("XREAD BLOCK 0 STREAMS {t}x {t}q $ $", ["XADD {t}q 5 f v"], [[b"{t}q", [[b"5-0", [b"f", b"v"]]]]]),
     ("XREAD BLOCK 0 STREAMS {t}q 5", ["XADD {t}q 5 f v", "XADD {t}q 6 f w"], [[b"{t}q", [[b"6-0", [b"f", b"w"]]]]]),
+    ("XREAD BLOCK 0 STREAMS {t}q +", ["XADD {t}q 5 f v"], [[b"{t}q", [[b"5-0", [b"f", b"v"]]]]]),
 ]
 """A blocking command, the commands of which the last wakes it, and its reply."""
 
@@ -50,9 +52,10 @@ def test_a_write_wakes_a_client_without_any_time_passing(kind: str) -> None:
 def test_a_write_that_nobody_reports_wakes_a_client_soon() -> None:
     """A commit that is applied after its deadline is such a write."""
     servers = RedisServers(1)
-    servers.by_node[servers.nodes[1]]._executor.on_written = None
+    servers.by_node[servers.nodes[1]]._executor._waiters = WaiterRegistry(servers.by_node[servers.nodes[1]].env)
     waiter = block(servers.connect(servers.nodes[1]), "BLPOP q 0")
     servers.connect(servers.nodes[1]).call("RPUSH q a")
+    assert not waiter.received
     assert [[b"q", b"a"]] == waiter.replies(1)
 
 

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.execution.pausing import _CommandStack
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
 from raftcache.statemachine.model.collection_records import GARBAGE
@@ -260,9 +261,10 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
     for blocked in clients:
         blocked.send("BLPOP jobs 0")
     make_cold(servers.nodes)
-    executor = servers.by_node[node]._executor
-    on_written, written = executor.on_written, []
-    executor.on_written = lambda *arguments: written.append(arguments)
+    server = servers.by_node[node]
+    server._executor._waiters = WaiterRegistry(server.env)  # The test reports the writes itself.
+    (shard_id, shard), *_ = server._waiters._shards.items()
+    (namespace, key), *_ = shard.queues
     for blocked in clients:
         writer.call("RPUSH jobs element")
         node.engine.flusher.flush(node.replica(), lambda: None)
@@ -270,7 +272,7 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
         node.page_cache.prefetcher._recent.clear()  # A page that was loaded just now is left to a page fault.
         node.page_cache.drop()
         with node.page_cache.hanging():
-            on_written(*written[-1])
+            server._waiters.on_written(shard_id, namespace, [key])
             servers.nodes.run()
             assert b"element" not in blocked.received
         servers.nodes.run()
