@@ -51,6 +51,9 @@ TYPES = {
     "set": CollectionType("SCARD", lambda key, names: [("SADD", key, *names)]),
     "list": CollectionType("LLEN", lambda key, names: [("RPUSH", key, *names)]),
     "sorted set": CollectionType("ZCARD", lambda key, names: [("ZADD", key, *_twice(names))]),
+    "map": CollectionType(
+        "ZCARD", lambda key, names: [("GEOADD", key, *(word for name in names for word in (*_place(name), name)))]
+    ),
     "stream": CollectionType("XLEN", lambda key, names: [("XADD", key, "*", "field", name) for name in names]),
 }
 
@@ -96,6 +99,7 @@ COMMANDS = {
     "ZSCORE": ElementCommand("sorted set", lambda name: [name]),
     "ZRANK": ElementCommand("sorted set", lambda name: [name]),
     "ZPOPMIN": ElementCommand("sorted set", lambda name: [], _add_again("sorted set", lowest=True)),
+    "GEOSEARCH": ElementCommand("map", lambda name: ["FROMLONLAT", *_place(name), "BYRADIUS", 200, "m", "ASC"]),
     "XADD": ElementCommand(
         "stream", lambda name: ["*", "field", name], lambda key, names, size: [("XTRIM", key, "MAXLEN", size)]
     ),
@@ -109,6 +113,12 @@ def _parts(count: int) -> list[range]:
 
 def _names(numbers: Sequence[int]) -> list[str]:
     return [f"{number:08d}" for number in numbers]
+
+
+def _place(name: str) -> tuple[float, float]:
+    """Returns an element's position in rows of 100 that are 111 m apart, so a larger map is no denser."""
+    row, column = divmod(int(name), 100)
+    return column / 1000, row / 1000
 
 
 def _twice(names: Sequence[str]) -> Iterator[str]:

@@ -8,7 +8,7 @@ from tests.redis_suites.verdicts import Result, judged
 @pytest.mark.parametrize(
     ("message", "outcome"),
     [
-        ("unknown command 'geoadd', with args beginning with: 'a'", "left out"),
+        ("unknown command 'lolwut', with args beginning with: 'a'", "left out"),
         ("unknown command 'lpush', with args beginning with: 'a'", "failed"),
         ("unknown subcommand 'PAUSE'. Try CLIENT HELP.", "left out"),
         ("DUMP command doesn't exist in Redis commands", "left out"),

@@ -26,6 +26,7 @@ from raftcache.gateway.redis.commands import (
     transactions,
 )
 from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort
+from raftcache.gateway.redis.commands.collections.geo import positions, search
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
 from raftcache.gateway.redis.commands.collections.streams import info as stream_info
@@ -99,6 +100,8 @@ class RedisServer:
             *ranges.COMMANDS,
             *pops.COMMANDS,
             *algebra.COMMANDS,
+            *positions.COMMANDS,
+            *search.COMMANDS,
             *entries.COMMANDS,
             *reads.COMMANDS,
             *pending.COMMANDS,

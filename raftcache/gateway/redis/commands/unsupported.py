@@ -7,8 +7,7 @@ earlier writes stay.
 from typing import Final
 
 _NAMES: Final = """
-bgrewriteaof bgsave debug dump failover fcall fcall_ro function geoadd geodist geohash geopos georadius georadius_ro
-georadiusbymember georadiusbymember_ro geosearch geosearchstore lastsave latency lcs lolwut migrate module monitor move
+bgrewriteaof bgsave debug dump failover fcall fcall_ro function lastsave latency lcs lolwut migrate module monitor move
 pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof swapdb sync
 """
 

@@ -48,6 +48,10 @@ class ArgumentReader:
         """Returns the number of unread arguments."""
         return self._end - self._at
 
+    def given_name(self) -> str:
+        """Returns the command's name as the client has spelled it."""
+        return text(self.arguments[0])
+
     def peek(self) -> bytes:
         """Returns the next argument as a keyword without taking it, or b"" at the end."""
         if self._peeked is None:

@@ -9,6 +9,7 @@ something. A long command pauses in its collections and its `ReplyBuilder`; a lo
 - `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
 - `set_algebra`: intersects, unites and subtracts sets.
 - `sorted_sets`: ZADD, ZRANGE, ZUNION and the other commands on sorted sets.
+- `geo`: GEOADD, GEOSEARCH and the other commands on positions in sorted sets.
 - `streams`: XADD, XRANGE, XREADGROUP and the other commands on streams.
 - `sort`: SORT and SORT_RO.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.

@@ -52,7 +52,7 @@ def _zadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
     """Runs ZADD. One member without options, which is the usual case, takes a shorter way."""
     options = _read_add_options(reader)
     if options or reader.left() > 2:
-        return _add(view, key, reader.rest(), options)
+        return add_members(view, key, reader.rest(), options)
     score, member = parse_score(reader.take()), reader.take()
     members = sorted_set_to_write(view, key)
     before = members.length()
@@ -66,10 +66,10 @@ def _zincrby(view: SlotView, key: bytes, delta: bytes, member: bytes) -> object:
     # Redis parses this command as a ZADD, which then lacks its score.
     if keyword(delta) in _ADD_OPTIONS:
         raise CommandError(SYNTAX_ERROR)
-    return _add(view, key, [delta, member], {b"INCR"})
+    return add_members(view, key, [delta, member], {b"INCR"})
 
 
-def _add(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) -> object:
+def add_members(view: SlotView, key: bytes, pairs: list[bytes], options: set[bytes]) -> object:
     """Runs ZADD on `pairs` of a score and a member. Returns the number of new members or, with CH, of new and changed
     members. With INCR it returns the new score, or nil if another option has prevented the change.
     """
