@@ -20,6 +20,7 @@ from raftcache.gateway.redis.commands import (
     databases,
     hyperloglog,
     keys,
+    lcs,
     pubsub,
     scan,
     strings,
@@ -89,6 +90,7 @@ class RedisServer:
         self._speculator = Speculator(self._interpreter, env.schedule)
         self.commands: list[RedisCommand[RedisClient]] = [
             *strings.COMMANDS,
+            *lcs.COMMANDS,
             *bitmaps.COMMANDS,
             *hyperloglog.COMMANDS,
             *keys.COMMANDS,

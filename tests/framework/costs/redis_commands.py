@@ -29,6 +29,9 @@ TEMPLATES = {
     "mget": "[key]...",
     "mset": "[key value]...",
     "msetnx": "[key value]...",
+    "msetex": "1 key value [KEEPTTL]...",
+    "delifeq": "key value",
+    "lcs": "key {t}other [IDX]...",
     "incr": "key",
     "decr": "key",
     "incrby": "key 1",
@@ -242,6 +245,7 @@ TEMPLATES = {
     "time": "",
     "role": "",
     "wait": "0 0",
+    "waitaof": "1 0 0",
     "command": "",
     "command|info": "[CLUSTER]...",
     "command|count": "",
@@ -403,6 +407,10 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     yield Load("script: a reply beyond the limit", [[b"EVAL", _echoing(sizes, 40), b"0"]])
     yield Load("script: the largest reply of a call", [in_script([b"MGET", *[key] * 15], 2)], stored)
     yield Load("MGET: the largest reply of one slot", [[b"MGET", *[key] * 15], [b"MGET", *[key] * 31]], stored)
+    unlike = [[b"MSET", b"{t}1", b"ab" * (sizes.value_bytes >> 12), b"{t}2", b"ac" * (sizes.value_bytes >> 12)]]
+    yield Load("LCS: many short matches", [[b"LCS", b"{t}1", b"{t}2", b"IDX"]], unlike)
+    pairs = command_of("mset", sizes, "one slot", 2 * sizes.call_keys)[1:]
+    yield Load("MSETEX: the most keys", [[b"MSETEX", b"%d" % (len(pairs) // 2), *pairs, b"NX"]])
     pages = [b"page%d" % number for number in range(64)]
     yield Load("MGET: large values of many slots", [[b"MGET", *pages * 4]], [[b"SET", each, value] for each in pages])
     keys = [[b"MSET", *[part for number in many for part in (_named(b"a", number, sizes.key_bytes), b"")]]]

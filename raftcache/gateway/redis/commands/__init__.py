@@ -5,6 +5,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 `tests/framework/costs/redis_commands.py`, and a line in `tests/gateway/redis/test_rights.py`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
+- `lcs`: LCS, which compares two values.
 - `bitmaps`: SETBIT, BITCOUNT, BITFIELD and the other commands on the bits of a value.
 - `hyperloglog`: PFADD, PFCOUNT and PFMERGE.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.

@@ -12,7 +12,8 @@ from raftcache.gateway.redis.execution.syntax import ArgumentReader, one, parse_
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 
-SET_FLAGS: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
+SET_FLAGS: Final = (b"NX", b"XX", b"IFEQ", b"GET", b"KEEPTTL")
+MSETEX_FLAGS: Final = (b"NX", b"XX", b"KEEPTTL")
 GETEX_FLAGS: Final = (b"PERSIST",)
 
 _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
@@ -45,7 +46,7 @@ TIME_UNITS: Final = {b"EX": SECONDS, b"PX": MILLISECONDS, b"EXAT": UNIX_SECONDS,
 
 
 class SetOptions:
-    """The parsed options of SET or GETEX, such as `NX`, `GET` and `EX 60`."""
+    """The parsed options of SET, MSETEX or GETEX, such as `NX`, `GET` and `EX 60`."""
 
     def __init__(self, options: ArgumentReader, flags: tuple[bytes, ...]) -> None:
         """Parses `options`. It accepts the words in `flags`, and the expiry options in `TIME_UNITS`.
@@ -53,7 +54,9 @@ class SetOptions:
         Raises: `CommandError` for an unknown option, or for options that exclude each other.
         """
         self.condition = b""
-        """The condition of the write: `NX`, `XX` or empty."""
+        """The condition of the write: `NX`, `XX`, `IFEQ` or empty."""
+        self.expected = b""
+        """The operand of IFEQ."""
         self.get = False
         self.timing = b""
         """The expiry option: a key of `TIME_UNITS`, whose operand is in `_time`; or `KEEPTTL`, `PERSIST` or empty."""
@@ -64,6 +67,10 @@ class SetOptions:
                 self._time = options.take()
             if option == b"GET":
                 self.get = True
+            elif option == b"IFEQ":
+                if self.condition:
+                    raise CommandError(SYNTAX_ERROR)
+                self.condition, self.expected = option, options.take()
             elif option in (b"NX", b"XX"):
                 self.condition = _exclusive_option(option, before=self.condition)
             else:

@@ -36,7 +36,7 @@ _DURATIONS: Final = (b"EX", b"PX")
 
 
 def _set(key: bytes, value: bytes, options: ArgumentReader) -> KeyOperation | None:
-    """Returns the `Put` for a SET, or None if its expiry is absolute or out of range."""
+    """Returns the `Put` for a SET, or None if it has IFEQ, or its expiry is absolute or out of range."""
     if not options.left():
         return Put(key, value)
     if options.left() == 2 and (timing := options.accept_any(_DURATIONS)):
@@ -44,7 +44,8 @@ def _set(key: bytes, value: bytes, options: ArgumentReader) -> KeyOperation | No
         return _setex(key, options.integer(), value, TIME_UNITS[timing], options.name)
     wanted = SetOptions(options, SET_FLAGS)
     expiry = wanted.expiry(0)
-    if wanted.timing.endswith(b"AT") or (expiry is not None and expiry.ttl_ms == TTL_MS_MAX):
+    is_capped = expiry is not None and expiry.ttl_ms == TTL_MS_MAX
+    if wanted.condition == b"IFEQ" or wanted.timing.endswith(b"AT") or is_capped:
         return None
     put = Put(key, value, return_previous=wanted.get)
     if expiry is None:

@@ -13,6 +13,7 @@ from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import (
     GETEX_FLAGS,
     MILLISECONDS,
+    MSETEX_FLAGS,
     SECONDS,
     SET_FLAGS,
     SetOptions,
@@ -21,7 +22,7 @@ from raftcache.gateway.redis.commands.arguments import (
     parse_decimal,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
+from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.pausing import paced, pausable_steps
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
 from raftcache.gateway.redis.execution.syntax import (
@@ -44,7 +45,7 @@ from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX, Bitmap, c
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 from raftcache.statemachine.model.results import ValueType
 
-_READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
+_READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX", b"IFEQ"])
 
 
 class StringParts:
@@ -105,18 +106,32 @@ def _get(view: SlotView, key: bytes) -> object:
 
 
 def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> object:
-    """Runs SET. Returns the previous value with GET, and otherwise OK, or nil if NX or XX prevents the write."""
+    """Runs SET. Returns the previous value with GET, and otherwise OK, or nil if its condition does not hold."""
     wanted = SetOptions(options, SET_FLAGS)
     expiry = wanted.expiry(view.now_ms)
     previous = view.value(key, counted=True) if wanted.get else None
-    if wanted.condition and wanted.condition == (b"XX" if view.find(key) is None else b"NX"):
+    if wanted.condition == b"IFEQ":
+        if not _holds(view, key, wanted.expected):
+            return previous
+    elif wanted.condition and not _exists_as_required(view, key, wanted.condition):
         return previous
     view.put(key, value, expiry)
     return previous if wanted.get else "OK"
 
 
+def _holds(view: SlotView, key: bytes, expected: bytes) -> bool:
+    """Returns whether `key` has the value `expected`. Raises: `CommandError` (WRONGTYPE)."""
+    string = StringParts(view, view.get(key))
+    return string.exists and string.length() == len(expected) and string.read(0, len(expected)) == expected
+
+
+def _exists_as_required(view: SlotView, key: bytes, condition: bytes) -> bool:
+    """Returns whether `key` meets the condition NX or XX."""
+    return condition == (b"NX" if view.find(key) is None else b"XX")
+
+
 def _set_reads(key: bytes, value: bytes, options: ArgumentReader) -> bool:
-    """Returns whether a SET also reads its key: with GET, NX or XX, the reply reveals something about the key."""
+    """Returns whether a SET also reads its key: with GET or a condition, the reply reveals something about it."""
     while options.left():
         if keyword(options.take()) in _READING_OPTIONS:
             return True
@@ -146,6 +161,11 @@ def _getdel(view: SlotView, key: bytes) -> object:
     value = view.value(key, counted=True)
     view.delete(key)
     return value
+
+
+def _delifeq(view: SlotView, key: bytes, expected: bytes) -> object:
+    """Runs DELIFEQ, which deletes a key if it has the value `expected`. Returns 1 if it did, and otherwise 0."""
+    return int(_holds(view, key, expected) and view.delete(key))
 
 
 def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
@@ -180,6 +200,36 @@ def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
         return 0
     _mset(view, pairs)
     return 1
+
+
+def _msetex(view: SlotView, reader: ArgumentReader) -> object:
+    """Runs MSETEX, which sets all the keys and returns 1, or sets none and returns 0 if one fails the condition."""
+    pairs = _read_counted_pairs(reader)
+    wanted = SetOptions(reader, MSETEX_FLAGS)
+    expiry = wanted.expiry(view.now_ms)
+    for key in paced(pairs[::2] if wanted.condition else []):
+        if not _exists_as_required(view, key, wanted.condition):
+            return 0
+    for at in range(0, len(pairs), 2):
+        view.put(pairs[at], pairs[at + 1], expiry)
+    return 1
+
+
+def _read_counted_pairs(reader: ArgumentReader) -> list[bytes]:
+    """Reads a count, and that many keys with their values. Raises: `CommandError`."""
+    error = "ERR invalid numkeys value or out of range"
+    count = parse_integer(reader.take(), error)
+    if not 0 < count < 1 << 31:
+        raise CommandError(error)
+    return reader.take_many(2 * count)
+
+
+def _valid_pairs(reader: ArgumentReader) -> list[bytes]:
+    """Returns the keys and values of an MSETEX, or none if their count is invalid, which it reports when it runs."""
+    try:
+        return _read_counted_pairs(reader)
+    except CommandError:
+        return []
 
 
 def _incr(view: SlotView, key: bytes, delta: int) -> object:
@@ -292,6 +342,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("getset", _ADDS, KEY + VALUE, _getset, fast_path=fast_paths.GETSET, pauses=True),
     RedisCommand("setnx", _ADDS, KEY + VALUE, _setnx, fast_path=fast_paths.SETNX),
     RedisCommand("getdel", "write fast", KEY, _getdel, fast_path=fast_paths.GETDEL, pauses=True),
+    RedisCommand("delifeq", "write fast", KEY + STRING, _delifeq, pauses=True),
     RedisCommand("getex", "write fast", KEY + OPTIONS, _getex),
     RedisCommand(
         "mget", "readonly fast", KEYS, _mget, fast_path=fast_paths.MGET, multi_slot=MultiSlotRule(b"MGET", _join_values)
@@ -306,6 +357,15 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         access="w",
     ),
     RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_pairs_check("msetnx")),
+    RedisCommand(
+        "msetex",
+        "write denyoom movablekeys",
+        OPTIONS.at_least(3),
+        _msetex,
+        find_keys=lambda reader: _valid_pairs(reader)[::2],
+        check=lambda limits, reader: _pairs_check("msetex")(limits, _valid_pairs(reader)),
+        needs=RequiredRight.KEYS,
+    ),
     RedisCommand("incr", _ADDS, KEY + fixed(delta=1), _incr, fast_path=fast_paths.INCR),
     RedisCommand("decr", _ADDS, KEY + fixed(delta=-1), _incr, fast_path=fast_paths.INCR),
     RedisCommand("incrby", _ADDS, KEY + INTEGER, _incr, fast_path=fast_paths.INCR),

@@ -7,11 +7,11 @@ earlier writes stay.
 from typing import Final
 
 _NAMES: Final = """
-bgrewriteaof bgsave debug dump failover fcall fcall_ro function lastsave latency lcs lolwut migrate module monitor move
+bgrewriteaof bgsave debug dump failover fcall fcall_ro function lastsave latency lolwut migrate module monitor move
 pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof swapdb sync
 """
 
-_NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof"
+_NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl"
 
 NEWER_THAN_7_0: Final[frozenset[str]] = frozenset(_NEWER_NAMES.split())
 """The unsupported commands that are new in Redis 7.2 and 7.4."""

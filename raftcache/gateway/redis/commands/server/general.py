@@ -4,10 +4,10 @@ PING, COMMAND and others. INFO is in `info`.
 
 from typing import Final
 
-from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
+from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_timeout_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING, STRINGS, one, optional
+from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING, STRINGS, one, optional, parse_integer
 from raftcache.gateway.redis.protocol.replies import CommandError, WrongArity, keyword
 
 # --- The connection ---------------------------------------------------------------------------------------------------
@@ -48,6 +48,18 @@ def _wait(client: RedisClient, replicas: int, timeout_ms: int) -> object:
     write: the size of a majority, minus one for the leader.
     """
     return min([len(shard.replica_nodes) // 2 for shard in client.env.gateway.routes.table().shards], default=0)
+
+
+def _waitaof(client: RedisClient, local: int, replicas: int, timeout_ms: int) -> object:
+    """Runs WAITAOF. The majority that has a write has also synced it, so the reply counts the same copies as WAIT."""
+    return [1, _wait(client, replicas, timeout_ms)]
+
+
+def _parse_local_count(argument: bytes) -> int:
+    count = parse_integer(argument)
+    if count not in (0, 1):
+        raise CommandError("ERR value is out of range, value must between 0 and 1")
+    return count
 
 
 def _command_row(command: RedisCommand[RedisClient]) -> object:
@@ -133,6 +145,15 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=lambda client: [b"master", 0, []], needs=RequiredRight.USER
     ),
     RedisCommand("wait", "noscript", INTEGER + one(parse_timeout_ms), serve=_wait, needs=RequiredRight.USER),
+    RedisCommand(
+        "waitaof",
+        "noscript",
+        one(_parse_local_count)
+        + one(lambda count: parse_at_least(count, 0, "ERR value is out of range, must be positive"))
+        + one(parse_timeout_ms),
+        serve=_waitaof,
+        needs=RequiredRight.USER,
+    ),
     RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand(
