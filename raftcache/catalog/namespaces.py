@@ -1,8 +1,8 @@
 """The list of namespaces in the cluster metadata.
 
 Rules of this file:
-- the methods are pure: a change returns a new list, or the same object if nothing changes. So every change may be
-  repeated;
+- the methods are pure: a change returns a new list, or the same object if nothing changes. So every change but a swap
+  may be repeated;
 - a name may be used again, but a number never. So a request in flight for a dropped namespace cannot reach a new one of
   the same name;
 - a name never leads to two namespaces that serve the same key. So a namespace is *suspended* in all its shards before
@@ -188,6 +188,13 @@ class NamespaceList:
         return self._with(
             [self._renamed(name, to=old_name), _with_settings_of(old, self._renamed(replacement, to=name))]
         )
+
+    def with_swapped(self, first: Namespace, second: Namespace) -> "NamespaceList":
+        """Returns the list in which two namespaces have exchanged their names and settings, as in Redis' SWAPDB. Unlike
+        the other changes, it must not be repeated.
+        """
+        pairs = [(first, second), (second, first)]
+        return self._with([_with_settings_of(new, self._renamed(old.name, to=new.name)) for old, new in pairs])
 
     def with_suspended(self, namespaces: list[Namespace]) -> "NamespaceList":
         """Returns the list with `namespaces` suspended. Those that are suspended already stay unchanged."""

@@ -307,6 +307,11 @@ class ReplicaReader:
         """Returns the TTL that `namespace` gives to keys that are written without one, or 0 if it gives none."""
         return self._machine.namespaces.default_ttls_ms.get(namespace, 0)
 
+    def namespace_name(self, namespace: int) -> str:
+        """Returns the name of `namespace`, or "" if the shard does not have it."""
+        share = self._machine.namespaces.shares.get(namespace)
+        return "" if share is None else share.namespace.name
+
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put after the revision given for it. It also returns True if this
         node's history of the shard's changes does not reach back far enough to tell. For revisions from before a split,

@@ -197,6 +197,7 @@ TEMPLATES = {
     "select": "0",
     "flushdb": "SYNC",
     "flushall": "SYNC",
+    "swapdb": "1 2",
     "dbsize": "",
     "scan": "0 COUNT 1000000 [MATCH pattern]...",
     "keys": "pattern",

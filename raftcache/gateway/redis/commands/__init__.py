@@ -11,7 +11,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
 - `collections`: the commands on hashes, sets, lists, sorted sets and streams.
 - `scan`: SCAN, KEYS and RANDOMKEY.
-- `databases`: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
+- `databases`: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE.
 - `transactions`: MULTI, EXEC and WATCH.
 - `key_listing`: KEYS, SCAN and DBSIZE as a part of a script or transaction.
 - `scripts`: EVAL, EVALSHA and SCRIPT.

@@ -10,6 +10,7 @@ from typing import Final
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, NO_EXPIRY, KeyExpiry, expiry_at, expiry_in
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, one, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
+from raftcache.gateway.redis.state.databases import DATABASES
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 
 SET_FLAGS: Final = (b"NX", b"XX", b"IFEQ", b"GET", b"KEEPTTL")
@@ -90,6 +91,21 @@ def parse_at_least(argument: bytes, least: int, error: str) -> int:
     if number < least:
         raise CommandError(error)
     return number
+
+
+def parse_int32(argument: bytes, error: str = "") -> int:
+    """Parses a signed 32-bit integer. Raises: `CommandError`, with the text `error` if there is one."""
+    number = parse_integer(argument, error) if error else parse_integer(argument)
+    if not -(1 << 31) <= number < 1 << 31:
+        raise CommandError(error or "ERR value is out of range, value must between -2147483648 and 2147483647")
+    return number
+
+
+def checked_database(database: int) -> int:
+    """Returns `database`. Raises: `CommandError` if there is no database with this number."""
+    if not 0 <= database < DATABASES:
+        raise CommandError("ERR DB index is out of range")
+    return database
 
 
 def parse_timeout_ms(argument: bytes) -> int:

@@ -1,4 +1,4 @@
-"""The commands on whole databases: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
+"""The commands on whole databases: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE.
 
 A flush gives the database's namespace a new number, and replies when every shard refuses the old number. A node that
 has not heard of the flush is refused too. It then reads the catalog (`Databases.refresh`) and retries. So the flush
@@ -7,13 +7,14 @@ waits for no node, and no node can serve a flushed key.
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftcache.catalog.namespaces import NamespaceList
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import ShardOperations, result_as
+from raftcache.gateway.redis.commands.arguments import checked_database, parse_int32
 from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -25,10 +26,12 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     shards_served,
 )
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, namespace_of_database
 from raftcache.shard.request import Reply
+from raftcache.shard.rpc.messages import SuspendedPart
+from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import CountKeys, KeyCountResult
 from raftcache.statemachine.tables.namespaces import Namespace
 
@@ -98,7 +101,7 @@ class DatabaseChange:
         elif not self._replied:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
-    def _on_adopted(self, outcome: object) -> None:
+    def _on_adopted(self, outcome: list[SuspendedPart] | RaftCacheError) -> None:
         if isinstance(outcome, RaftCacheError):
             self._fail(outcome)
         else:
@@ -115,6 +118,78 @@ class DatabaseChange:
         if not self._replied:
             self._replied = True
             self._done(reply)
+
+
+class _DatabaseSwap(DatabaseChange):
+    """One SWAPDB in progress. Like a rename, it takes two changes of the list of namespaces:
+
+        suspend both ──► their shards refuse all requests ──► exchange the names, if that suspension still holds
+
+    The suspension is this command's alone, so two concurrent swaps both count, and a retry does not swap back.
+    """
+
+    def __init__(self, client: RedisClient, names: list[str], done: Callable[[object], None]) -> None:
+        super().__init__(client, names, self._next_list, done)
+        self._suspended_epochs: list[int] = []
+        """The epoch of each suspension that was proposed."""
+        self._parts: list[SuspendedPart] | None = None
+        """The shards' reports, once they have the last of these suspensions."""
+        self._before: list[tuple[int, int]] = []
+        """The `_identities` in the list to which the exchange was last proposed. `_after` has those of its result."""
+        self._after: list[tuple[int, int]] = []
+        self._outcome: object = None
+        """The reply, if the last proposed list ends the command."""
+
+    def _identities(self, listed: NamespaceList) -> list[tuple[int, int]]:
+        return [(each.number, each.renamed_epoch) for each in map(listed.named, self._names)]
+
+    def _next_list(self, listed: NamespaceList) -> NamespaceList:
+        for name in self._names:
+            listed = self._client.services.databases.with_settings(name, NamespaceChange(), listed)
+        if self._identities(listed) == self._after:
+            return listed
+        if self._after and self._identities(listed) != self._before:
+            raise PreconditionFailed("one of the databases was flushed or renamed meanwhile")
+        self._after, self._outcome = [], None
+        first, second = pair = [listed.named(name) for name in self._names]
+        if self._parts is None or not first.suspended_epoch == second.suspended_epoch == self._suspended_epochs[-1]:
+            return self._with_suspended(listed, pair)
+        if wait_ms := max([part.retryable_for_ms for part in self._parts], default=0):
+            self._outcome = PreconditionFailed(
+                f"for {wait_ms // 1000 + 1} s more, a gRPC client may retry a write, which would apply a second time"
+            )
+            return listed.with_resumed({(each.number, each.suspended_epoch) for each in pair})
+        swapped = listed.with_swapped(first, second)
+        self._before, self._after, self._outcome = self._identities(listed), self._identities(swapped), "OK"
+        return replace(swapped, token_floor=max([listed.token_floor, *[part.revision for part in self._parts]]))
+
+    def _with_suspended(self, listed: NamespaceList, pair: list[Namespace]) -> NamespaceList:
+        """Returns `listed` with a new suspension of `pair`. An earlier one of this command is not reused, because
+        another command may have proposed the same, and won.
+        """
+        self._parts = None
+        if len({is_pinned(each.number) for each in pair}) > 1:
+            raise PreconditionFailed(
+                "one database is pinned and one sharded: `raftcache namespace convert` changes that"
+            )
+        if any(each.suspended_epoch not in (0, *self._suspended_epochs) for each in pair):
+            raise Unavailable("one of the databases is being swapped, renamed or dropped")
+        suspended = listed.with_suspended([replace(each, suspended_epoch=0) for each in pair])
+        self._suspended_epochs.append(suspended.epoch)
+        return suspended
+
+    def _on_adopted(self, outcome: list[SuspendedPart] | RaftCacheError) -> None:
+        if isinstance(outcome, RaftCacheError):
+            self._fail(outcome)
+        elif self._outcome is not None:
+            self._reply(self._outcome)
+        elif not self._replied:
+            self._parts = outcome
+            self.attempt()
+
+    def _fail(self, error: RaftCacheError) -> None:
+        self._begun = bool(self._after)  # A suspension alone ends by itself.
+        super()._fail(error)
 
 
 def _select(client: RedisClient, index: bytes) -> object:
@@ -137,14 +212,10 @@ def _database_to_select(client: RedisClient, index: bytes) -> int:
     """Returns the number of the database that a SELECT names. Raises: `CommandError` if there is none. As in Redis
     Cluster, a client in cluster mode has only database 0.
     """
-    database = parse_integer(index)
-    if not -(1 << 31) <= database < 1 << 31:
-        raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
+    database = parse_int32(index)
     if database and client.mode == "cluster":
         raise CommandError("ERR SELECT is not allowed in cluster mode")
-    if not 0 <= database < DATABASES:
-        raise CommandError("ERR DB index is out of range")
-    return database
+    return checked_database(database)
 
 
 def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) -> object:
@@ -164,12 +235,27 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
             listed.check_not_renamed(each)
         return listed.with_flushed([each.number for each in flushed], client.services.databases.catalog.shard_slots())
 
-    def on_flushed(done: Callable[[object], None], reply: object) -> None:
-        client.access.record_change(f"redis.{options.name}", detail, reply)
-        client.tracker.maintain_feeds()
-        done(reply)
-
+    on_flushed = partial(_on_changed, client, f"redis.{options.name}", detail)
     return DeferredReply(lambda done: DatabaseChange(client, names, renumber, partial(on_flushed, done)).attempt())
+
+
+def _swapdb(client: RedisClient, first: bytes, second: bytes) -> object:
+    """Runs SWAPDB, which exchanges the keys of two databases. Each number keeps its settings."""
+    if client.mode == "cluster":
+        raise CommandError("ERR SWAPDB is not allowed in cluster mode")
+    numbers = parse_int32(first, "ERR invalid first DB index"), parse_int32(second, "ERR invalid second DB index")
+    names = [namespace_of_database(checked_database(number)) for number in numbers]
+    if first == second:
+        return "OK"
+    on_swapped = partial(_on_changed, client, "redis.swapdb", f"namespaces {' and '.join(names)}")
+    return DeferredReply(lambda done: _DatabaseSwap(client, names, partial(on_swapped, done)).attempt())
+
+
+def _on_changed(client: RedisClient, action: str, detail: str, done: Callable[[object], None], reply: object) -> None:
+    """Audits a flush or a swap, and tells this node's tracking clients before `done` gets the reply."""
+    client.access.record_change(action, detail, reply)
+    client.tracker.maintain_feeds()
+    done(reply)
 
 
 def _dbsize(client: RedisClient) -> object:
@@ -239,6 +325,9 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         serve=_flush,
         in_multi="between",
         needs=RequiredRight.WRITE_ALL_DATABASES,
+    ),
+    RedisCommand(
+        "swapdb", "write", STRING + STRING, serve=_swapdb, in_multi="between", needs=RequiredRight.NAMED_DATABASES
     ),
     RedisCommand(
         "dbsize",

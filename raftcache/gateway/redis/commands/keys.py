@@ -5,15 +5,23 @@ Caveat: expiry is stored in shard time, so PEXPIRETIME may differ by some millis
 
 from typing import Final
 
-from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import fast_paths
-from raftcache.gateway.redis.commands.arguments import MILLISECONDS, SECONDS, UNIX_MILLISECONDS, UNIX_SECONDS, TimeUnit
+from raftcache.gateway.redis.commands.arguments import (
+    MILLISECONDS,
+    SECONDS,
+    UNIX_MILLISECONDS,
+    UNIX_SECONDS,
+    TimeUnit,
+    checked_database,
+    parse_int32,
+)
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.gateway.redis.protocol.replies import OTHER_DATABASE_HINT, SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.results import TYPE_NAMES
 
@@ -123,21 +131,32 @@ def _renamenx(view: SlotView, key: bytes, destination: bytes) -> object:
     return 1
 
 
-def _check_copy(limits: LimitsSection, key: bytes, destination: bytes, options: ArgumentReader) -> None:
-    """Raises `InvalidRequest` if COPY has the option DB, which raftcache does not support."""
+def _read_copy_options(options: ArgumentReader, namespace: str) -> bool:
+    """Returns whether a COPY has REPLACE. Raises: `CommandError`; `InvalidRequest` unless DB names `namespace`."""
+    replaces, target = False, namespace
     while options.left():
         if options.accept(b"DB", 1):
-            options.integer()
-            raise refusal("ERR Copying to another database is not supported")
-        options.take()
+            target = namespace_of_database(checked_database(parse_int32(options.take())))
+        elif options.accept(b"REPLACE"):
+            replaces = True
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    if namespace and target != namespace:  # A call on a flushed database is sent again.
+        raise refusal(f"ERR COPY cannot write to another database: {OTHER_DATABASE_HINT}")
+    return replaces
+
+
+def _check_copy(client: RedisClient, key: bytes, destination: bytes, options: ArgumentReader) -> None:
+    """Refuses a COPY to another database before it is queued."""
+    try:
+        _read_copy_options(options, client.transaction.selected or client.namespace)
+    except CommandError:
+        pass  # It is reported when the command runs.
 
 
 def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> object:
     """Runs COPY, which also copies the TTL. Returns 0 if `key` is absent or `destination` exists without REPLACE."""
-    replaces = False
-    while options.accept(b"REPLACE"):
-        replaces = True
-    options.finish()
+    replaces = _read_copy_options(options, view.namespace_name())
     if key == destination:
         raise CommandError("ERR source and destination objects are the same")
     item = view.look_up(key)
@@ -217,7 +236,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("persist", "write fast", KEY, _persist),
     RedisCommand("rename", "write", KEY + KEY, _rename, access="rw w"),
     RedisCommand("renamenx", "write fast", KEY + KEY, _renamenx),
-    RedisCommand("copy", "write denyoom", KEY + KEY + OPTIONS, _copy, check=_check_copy, access="r rw"),
+    RedisCommand("copy", "write denyoom", KEY + KEY + OPTIONS, _copy, on_accepted=_check_copy, access="r rw"),
     RedisCommand("memory|usage", "readonly", KEY + OPTIONS, _memory_usage),
     RedisCommand("object|encoding", "readonly", KEY, _object_encoding),
 ]

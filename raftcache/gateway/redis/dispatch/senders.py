@@ -19,6 +19,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     InvalidRequest,
     MemoryShort,
+    NamespaceChanged,
     NamespaceNotFound,
     OutcomeUnknown,
     PutResultsDiffer,
@@ -275,7 +276,9 @@ class LeaderCallSender(Sender):
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
         # A leader call that is repeated gets these errors only as its result in the session.
-        return request.is_blocking() and isinstance(error, (QuotaExceeded, NamespaceNotFound))
+        return isinstance(error, NamespaceChanged) or (
+            request.is_blocking() and isinstance(error, (QuotaExceeded, NamespaceNotFound))
+        )
 
 
 _FAST_PATH_SENDER: Final[Sender] = FastPathSender(may_group=True)

@@ -25,7 +25,15 @@ from raftcache.gateway.redis.execution.pausing import (
 )
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
-from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import (
+    OTHER_DATABASE_HINT,
+    SHARDED_HINT,
+    CommandError,
+    UnknownCommand,
+    keyword,
+    refusal,
+    text,
+)
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_key, check_lookup_key
 from raftcache.statemachine.model.results import ValueType
@@ -76,6 +84,8 @@ class RequiredRight(Enum):
     """The user must be allowed to write all keys of the selected database."""
     WRITE_ALL_DATABASES = "write all databases"
     """The user must be allowed to write all keys of all databases."""
+    NAMED_DATABASES = "named databases"
+    """The user must be allowed to read and write all keys of the databases whose numbers are the arguments."""
     PUBLISH = "publish"
     """The user must be allowed to publish to the channel that is the first argument."""
     SUBSCRIBE = "subscribe"
@@ -422,6 +432,8 @@ def _unknown_command(arguments: list[bytes], *, at_sentinel_port: bool) -> Comma
     rest = shown.decode("utf-8", "surrogateescape")
     if at_sentinel_port or keyword(arguments[0]) == b"SENTINEL":
         rest += "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
+    elif keyword(arguments[0]) == b"MOVE":
+        rest += f"({OTHER_DATABASE_HINT})"
     return UnknownCommand(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
 
 

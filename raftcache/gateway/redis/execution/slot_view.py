@@ -235,7 +235,10 @@ class SlotView:
         """
         if key in self._batch.changed:
             return b""
-        return self._batch.reader.revision if self.find(key) is None else version_tag_of(self._stored_entry(key))
+        if self.find(key) is None:
+            return self._batch.reader.revision
+        # After SWAPDB the name may lead to another shard, where the same revision means something else.
+        return version_tag_of(self._stored_entry(key)) + b"%d" % self._batch.namespace
 
     def get(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry after the commands so far, or None if the key is absent."""
@@ -430,6 +433,10 @@ class SlotView:
         if item.collection is None or item.value_type is not value_type:
             raise CommandError(WRONGTYPE)
         return item.collection
+
+    def namespace_name(self) -> str:
+        """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
+        return self._batch.reader.namespace_name(self._batch.namespace)
 
     def new_collection(self, value_type: ValueType) -> Collection:
         """Returns an empty collection of `value_type` that belongs to no key until it is passed to `save`."""

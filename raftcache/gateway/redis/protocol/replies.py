@@ -26,6 +26,10 @@ SHARDED_HINT: Final = (
 )
 """The hint that is appended to errors that occur only in a sharded database."""
 CROSSSLOT: Final = f"CROSSSLOT Keys in request don't hash to the same slot. {SHARDED_HINT}"
+OTHER_DATABASE_HINT: Final = (
+    "databases may lie in different shards, so no command is atomic across them. Use DUMP here and RESTORE there, or "
+    "keep both keys in one database"
+)
 
 WRONGTYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 

@@ -290,6 +290,12 @@ class ClientAccess:
                 if not permissions.in_namespace(name).writable.everything:
                     return f"write all keys in namespace '{name}'"
             return ""
+        if needs is RequiredRight.NAMED_DATABASES:
+            for name in [f"redis-{text(number)}" for number in call.arguments[1:]]:
+                allowed = permissions.in_namespace(name)
+                if not (allowed.readable.everything and allowed.writable.everything):
+                    return f"read and write all keys in namespace '{name}'"
+            return ""
         privilege = Privilege.OPERATE if needs is RequiredRight.OPERATE else Privilege.ADMIN
         if needs is RequiredRight.SCRIPTS or needs is RequiredRight.EVAL:
             privilege = Privilege.SCRIPTS

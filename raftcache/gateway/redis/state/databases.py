@@ -71,12 +71,16 @@ class Databases:
         self._refresh_errors: dict[str, str] = {}
         """The error message of the last refresh of each namespace, or "" if it succeeded."""
 
-    def number_of(self, name: str) -> int | None:
-        """Returns the number of the namespace `name`, or None if this node's cluster metadata has no such namespace."""
+    def find(self, name: str) -> Namespace | None:
+        """Returns the namespace `name`, or None if this node's cluster metadata has no such namespace."""
         try:
-            namespace = self.catalog.cached().by_name.get(name)
+            return self.catalog.cached().by_name.get(name)
         except Unavailable:
             return None
+
+    def number_of(self, name: str) -> int | None:
+        """Returns the number of the namespace that `find` returns."""
+        namespace = self.find(name)
         return None if namespace is None else namespace.number
 
     def is_pinned(self, name: str) -> bool | None:

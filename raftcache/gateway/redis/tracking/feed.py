@@ -61,6 +61,8 @@ class DatabaseFeed:
         self._on_gap = on_gap
         self._number: int | None = None
         """The number of the watched namespace, or None if this node knows none."""
+        self._renamed_epoch = 0
+        """That of the watched namespace. It reveals two swaps, which give the database its old number again."""
         self._watcher: tuple[WatchHub, Watcher] | None = None
         self._busy = False
         """Whether a batch of changes is being handled."""
@@ -72,11 +74,12 @@ class DatabaseFeed:
         return not self.is_live and self._env.gateway.clock.monotonic_ns() < self._starting_until_ns
 
     def maintain(self) -> None:
-        """Opens a watcher if there is none or the database was flushed. It must be called periodically."""
-        number, now_ns = self._databases.number_of(self._namespace), self._env.gateway.clock.monotonic_ns()
-        if number != self._number:
+        """Opens a watcher if there is none or the database was flushed or swapped. It must be called periodically."""
+        namespace, now_ns = self._databases.find(self._namespace), self._env.gateway.clock.monotonic_ns()
+        number, renamed_epoch = (None, 0) if namespace is None else (namespace.number, namespace.renamed_epoch)
+        if number != self._number or renamed_epoch != self._renamed_epoch:
             self.close()
-            self._number = number
+            self._number, self._renamed_epoch = number, renamed_epoch
             self._starting_until_ns, self._probe_due_ns = now_ns + START_NS_MAX, now_ns + PROBE_INTERVAL_NS
         if number is None:
             return

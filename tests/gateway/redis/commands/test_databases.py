@@ -1,11 +1,15 @@
-"""Databases, flushes and scans."""
+"""Databases, flushes, swaps and scans."""
+
+import random
 
 import pytest
 
 from raftcache.auth.table import AuthTable
+from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE
+from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire
@@ -169,3 +173,122 @@ def test_the_order_of_slots_follows_writes_and_is_freed() -> None:
         table.forget_unused()
     servers.tick()
     assert {} == table.slot_indexes
+
+
+def two_databases(servers: RedisServers) -> tuple[Wire, Wire]:
+    """Returns clients of the databases 0 and 1, in which `k` is `zero` and `one`."""
+    zero, one = servers.connect(), servers.connect(servers.nodes.lead())
+    assert [b"OK"] * 3 == [zero.call("SET k zero"), *one.pipeline("SELECT 1", "SET k one")]
+    return zero, one
+
+
+@BOTH_KINDS
+def test_swapdb_exchanges_the_keys_for_all_clients(kind: str) -> None:
+    """It wakes blocked clients, aborts a WATCH and invalidates tracked keys. The settings stay."""
+    servers = RedisServers(shards=2, kind=kind)
+    zero, one = two_databases(servers)
+    blocked, watching, tracking = servers.connect(), servers.connect(), servers.connect(servers.nodes.lead())
+    one.pipeline("RPUSH jobs a", "CONFIG SET maxmemory 1mb")
+    blocked.send("BLPOP jobs 0")
+    watching.pipeline("WATCH k", "MULTI", "DEL k")
+    tracking.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET k")
+    tracking.received.clear()
+    assert [b"OK", b"one"] == zero.pipeline("SWAPDB 0 1", "GET k")
+    assert [b"zero", [b"maxmemory", b"1048576"]] == one.pipeline("GET k", "CONFIG GET maxmemory")
+    assert ([[b"jobs", b"a"]], None) == (blocked.replies(1), watching.call("EXEC"))
+    servers.until(lambda: b"invalidate" in tracking.received)
+    assert [b"OK", b"OK", 0] == zero.pipeline("SWAPDB 0 0", "SWAPDB 9 0", "DBSIZE")
+
+
+def test_swapdb_move_and_copy_say_what_they_cannot_do() -> None:
+    """COPY may name the selected database, also in a script and after a queued SELECT."""
+    servers = RedisServers(kind="pinned")
+    wire, _ = two_databases(servers)
+    administer(servers.nodes, servers.nodes.lead().administration.namespaces.create("redis-2", NamespaceChange()))
+    in_script = b"return redis.call('copy', 'k', 'b', 'DB', ARGV[1])"
+    assert [1, 1] == wire.pipeline("COPY k a DB 0", [b"EVAL", in_script, b"0", b"0"])
+    assert [b"OK", 1, b"OK"] == wire.pipeline("MULTI", "SELECT 1", "COPY k a DB 1", "SELECT 0", "EXEC")[-1]
+    for command, words in [
+        *[(each, "Use DUMP here") for each in ("MOVE k 1", "COPY k c DB 1", [b"EVAL", in_script, b"0", b"1"])],
+        *[(each, "DB index is out of range") for each in ("COPY k c DB 16", "SWAPDB 0 16")],
+        ("SWAPDB 16 x", "invalid second DB index"),
+        ("SWAPDB 0 2", "ERR one database is pinned"),
+    ]:
+        assert words in wire.call(command)
+    assert b"zero" == wire.call("GET k")
+
+
+@pytest.mark.slow
+def test_a_watch_tells_apart_equal_revisions_of_swapped_databases() -> None:
+    """The databases lie in two shards, and their keys have the same revision."""
+    servers = RedisServers(shards=2, kind="pinned")
+    wire, _ = two_databases(servers)
+    numbers = [each.number for each in wire.connection.client.services.databases.existing().values()]
+    assert 2 == len({min(servers.nodes[1].engine.namespace_sync.shards_of(number)) for number in numbers})
+    assert None is wire.pipeline("WATCH k", "SWAPDB 0 1", "MULTI", "DEL k", "EXEC")[-1]
+
+
+@pytest.mark.slow
+def test_a_key_that_was_read_between_two_swaps_is_invalidated() -> None:
+    """The reader's node has not looked at the names in between, and finds the database under its old number again."""
+    servers = RedisServers(kind="pinned")
+    _, swapping = two_databases(servers)
+    tracking = servers.connect()
+    tracking.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET other")
+    now_ns = servers.nodes[1].clock.monotonic_ns()
+    assert (b"OK", b"one", b"OK") == (swapping.call("SWAPDB 0 1"), tracking.call("GET k"), swapping.call("SWAPDB 0 1"))
+    assert (now_ns, False) == (servers.nodes[1].clock.monotonic_ns(), b"invalidate" in tracking.received)
+    servers.until(lambda: b"invalidate" in tracking.received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["GET k", "GETRANGE k 0 -1", "GETSET k new"])
+def test_a_node_that_missed_a_swap_serves_the_new_database(command: str) -> None:
+    """The node was cut off, and still has the old names."""
+    servers = RedisServers(4, shards=2)
+    late = next(node for node in servers.nodes if 0 not in node.server.engine.replicas)
+    two_databases(servers)
+    stale = servers.connect(late)
+    assert b"zero" == stale.call("GET k")
+    servers.nodes.isolate(late)
+    assert b"OK" == servers.connect(next(node for node in servers.nodes if node is not late)).call("SWAPDB 0 1")
+    servers.nodes.heal()
+    assert b"one" == stale.call(command)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["INCR n", "HINCRBY n f 1"])
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_a_write_in_doubt_applies_once_across_a_swap(command: str, has_arrived: bool) -> None:
+    """Its request or its response is lost, and it is sent again after the swap."""
+    servers = RedisServers()
+    wire, other = two_databases(servers)
+    wire.pipeline(command, "DEL n")
+    fault = "lose_answers" if has_arrived else "hold_calls"
+    setattr(servers.nodes, fault, lambda call: call.kind in (LEADER_CALL.number, FORWARD.number))
+    wire.send(command)
+    servers.nodes.run()
+    setattr(servers.nodes, fault, lambda call: False)
+    assert b"OK" == other.call("SWAPDB 0 1")
+    assert ([1], not has_arrived, has_arrived) == (wire.replies(1), wire.call("EXISTS n"), other.call("EXISTS n"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
+def test_each_acknowledged_swap_counts_once(seed: int) -> None:
+    """Clients of two nodes swap at the same time, while the catalog's responses get lost."""
+    servers, draw = RedisServers(shards=2), random.Random(seed)
+    zero, _ = two_databases(servers)
+    wires, value = [servers.connect(node) for node in servers.nodes], b"zero"
+    for _ in range(4):
+        servers.nodes.lose_answers = lambda call: call.kind == FORWARD.number and draw.random() < 0.2
+        swapping = draw.sample(wires, draw.choice([1, 2]))
+        for wire in swapping:
+            wire.send("SWAPDB 0 1")
+        replies = [wire.replies(1)[0] for wire in swapping]
+        servers.nodes.lose_answers = lambda call: False
+        before, value = value, zero.call("GET k")
+        if replies == [b"OK"] * len(replies):
+            assert (len(replies) == 2) == (before == value)
+        else:
+            assert [b"OK"] == [reply for reply in replies if not str(reply).startswith("UNCERTAIN")]

@@ -7,7 +7,15 @@ from typing import Final
 from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_timeout_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING, STRINGS, one, optional, parse_integer
+from raftcache.gateway.redis.execution.syntax import (
+    INTEGER,
+    NO_ARGUMENTS,
+    STRING,
+    STRINGS,
+    one,
+    optional,
+    parse_integer,
+)
 from raftcache.gateway.redis.protocol.replies import CommandError, WrongArity, keyword
 
 # --- The connection ---------------------------------------------------------------------------------------------------
@@ -147,10 +155,11 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("wait", "noscript", INTEGER + one(parse_timeout_ms), serve=_wait, needs=RequiredRight.USER),
     RedisCommand(
         "waitaof",
-        "noscript",
+        "",
         one(_parse_local_count)
         + one(lambda count: parse_at_least(count, 0, "ERR value is out of range, must be positive"))
         + one(parse_timeout_ms),
+        lambda view, local, replicas, timeout_ms: [0, 0],  # No disk has the writes of a script that is still running.
         serve=_waitaof,
         needs=RequiredRight.USER,
     ),
