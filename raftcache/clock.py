@@ -40,6 +40,10 @@ class Clock(Protocol):
         """
         ...
 
+    def wall_us(self) -> int:
+        """Returns the same time in microseconds."""
+        ...
+
 
 class SystemClock:
     """A `Clock` that reads the operating system's monotonic clock and wall clock."""
@@ -53,6 +57,9 @@ class SystemClock:
     def wall_ms(self) -> int:
         """Returns this machine's wall-clock time, in milliseconds since 1970-01-01 UTC."""
         return time.time_ns() // NS_PER_MS
+
+    def wall_us(self) -> int:
+        return time.time_ns() // 1000
 
 
 class NodeClock(SystemClock):

@@ -126,6 +126,7 @@ class RedisServer:
             *cluster.DISABLED,
         ]
         self.table.add(self.commands)
+        self.table.on_script_command = self.services.monitors.on_script_command
         self._cluster_table = CommandTable()
         self._cluster_table.add(self.commands + cluster.COMMANDS)
         self.cut_off: CutOffMonitor = CutOffMonitor(self.services)

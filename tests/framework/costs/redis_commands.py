@@ -244,6 +244,7 @@ TEMPLATES = {
     "config|get": "[pattern]...",
     "config|set": "NOTIFY-KEYSPACE-EVENTS AKE",
     "time": "",
+    "monitor": "",
     "role": "",
     "wait": "0 0",
     "waitaof": "1 0 0",

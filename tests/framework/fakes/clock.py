@@ -17,6 +17,9 @@ class ManualClock:
     def monotonic_ns(self) -> int:
         return self._monotonic_ns
 
+    def wall_us(self) -> int:
+        return self.wall_ms() * 1000
+
     def wall_ms(self) -> int:
         return self._wall_ns // NS_PER_MS
 

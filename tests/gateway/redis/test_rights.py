@@ -133,12 +133,12 @@ MATRIX: list[tuple[set[str], str]] = [
     (ALL | {"owner", "publisher"}, "PUBLISH m:c a; SPUBLISH m:c a"),
     (set(), "PUBLISH __keyevent@0__:del K; SPUBLISH __keyspace@0__:a del"),
     ({"database-admin", "admin"}, "CONFIG SET maxmemory 0; CONFIG SET MAXMEMORY-policy noeviction maxmemory 0"),
-    ({"admin"}, "CONFIG SET maxmemory 0 notify-keyspace-events AKE"),
+    ({"admin"}, "CONFIG SET maxmemory 0 notify-keyspace-events AKE; MONITOR"),
     ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE; SLOWLOG RESET"),
 ]
 """The kinds of users that may run each group of commands. K and L are keys of one slot, and SHA names `return 1`."""
 
-CHANGING_THE_CONNECTION = (b"QUIT", b"RESET", b"SELECT", b"MULTI", b"WATCH", b"SUBSCRIBE", b"READONLY")
+CHANGING_THE_CONNECTION = (b"QUIT", b"RESET", b"SELECT", b"MULTI", b"WATCH", b"SUBSCRIBE", b"READONLY", b"MONITOR")
 WORDS = {"K": b"m:{t}1", "L": b"m:{t}2", "SHA": b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db"}
 CASES = [
     ([WORDS.get(word, word.encode()) for word in shlex.split(line)], allowed)

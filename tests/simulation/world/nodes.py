@@ -82,6 +82,9 @@ class SimulatedClock:
     def monotonic_ns(self) -> int:
         return self._world.now_ns * self.speed_percent // 100
 
+    def wall_us(self) -> int:
+        return self.wall_ms() * 1000
+
     def wall_ms(self) -> int:
         return self._world.now_ns // NS_PER_MS + self._offset_ms
 

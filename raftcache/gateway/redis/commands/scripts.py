@@ -166,6 +166,7 @@ class _ScriptBridge:
         self._view.meter.count_scan(len(arguments) // WORK_UNIT_ARGUMENTS * WORK_UNIT_BYTES)
         try:
             self._check(arguments)
+            self._table.on_script_command(self._view, arguments)
             reply = self._table.run(self._view, arguments)
         except CommandError as error:
             return error

@@ -7,8 +7,8 @@ earlier writes stay.
 from typing import Final
 
 _NAMES: Final = """
-bgrewriteaof bgsave debug dump failover fcall fcall_ro function lastsave latency lolwut migrate module monitor move
-pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof sync
+bgrewriteaof bgsave debug dump failover fcall fcall_ro function lastsave latency lolwut migrate module move pfdebug
+pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof sync
 """
 
 _NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl"

@@ -50,6 +50,7 @@ from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.state.slow_log import redacted
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
 from raftcache.shard.request import Consistency
@@ -141,6 +142,7 @@ class RedisClient(ClientState):
         self.consistency, self.transaction = Consistency.LINEARIZABLE, MultiState()
         self.unsubscribe_all()
         self.stop_tracking()
+        self.services.monitors.clients.pop(self, None)
         self.access.sign_out()
         if self._replies_off:
             self.set_reply_mode(b"ON")
@@ -337,7 +339,10 @@ class RedisClient(ClientState):
 
     def _begin(self, call: CommandCall, pending: PendingReply) -> Steps | None:
         """Starts a validated command, or queues it inside MULTI. The caller must run the returned steps, if any."""
-        command = call.command
+        command, monitors = call.command, self.services.monitors
+        if monitors.recordings and "admin" not in command.flags:
+            shown = redacted(command.method, pending.arguments)
+            monitors.record(self.transaction.selected or self.namespace, self.connection.address, shown)
         # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
         if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
             pending.is_light = True

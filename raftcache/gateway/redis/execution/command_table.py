@@ -338,6 +338,8 @@ class CommandTable:
     def __init__(self) -> None:
         self.commands: dict[bytes, RedisCommand[Any]] = {}
         """The commands by their names in upper case, which is how most clients send them."""
+        self.on_script_command: Callable[[SlotView, list[bytes]], None] = lambda view, arguments: None
+        """Is told of each command that a script is about to run."""
 
     def add(self, commands: list[RedisCommand[Any]]) -> None:
         """Adds commands to the table. A command replaces an earlier one of the same name."""

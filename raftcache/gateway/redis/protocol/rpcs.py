@@ -45,6 +45,9 @@ LOAD_SCRIPT: Final = Rpc(133, tuple[int, bytes], None, timeout_ms=BROADCAST_TIME
 FLUSH_SCRIPTS: Final = Rpc(134, int, None, timeout_ms=BROADCAST_TIMEOUT_MS)
 """Removes the cached scripts of the user with this id."""
 
+POLL_COMMANDS: Final = Rpc(172, NodeId, list[bytes], timeout_ms=1000)
+"""Returns the lines of MONITOR that the receiver has recorded since the given node's last poll."""
+
 
 class TopologyReport(Struct, array_like=True):
     """What one node contributes to the Redis Cluster topology."""

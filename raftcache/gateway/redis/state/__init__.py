@@ -14,6 +14,7 @@ Of the node:
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.
 - `broadcast`: calls an RPC on all nodes, for settings, the topology and the script cache.
+- `monitors`: records commands for MONITOR, and sends them to its clients.
 - `slow_log`: the latest commands that took long.
 - `stats`: the counters that INFO reports.
 """

@@ -41,7 +41,7 @@ class PendingReply:
         self.begun_ns = begun_ns
         self.request_bytes = request_bytes
         self.arguments = arguments if request_bytes <= WHOLE_COMMAND_BYTES_MAX else shortened(arguments)
-        """The command's arguments, for the slow log."""
+        """The command's arguments, for the slow log and MONITOR."""
         self.user_id = user_id
         """The user as whom the command was started."""
         self.calls: Share | None = None

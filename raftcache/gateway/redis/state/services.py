@@ -6,6 +6,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.monitors import Monitors
 from raftcache.gateway.redis.state.pubsub.notifications import KeyspaceNotifier
 from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
 from raftcache.gateway.redis.state.topology import RedisTopology
@@ -23,6 +24,7 @@ class RedisServices:
         self.topology: RedisTopology = RedisTopology(env, self.databases)
         self.pubsub: PubSub = PubSub(env, self.connected)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.databases, self.connected)
+        self.monitors: Monitors = Monitors(env)
         env.gateway.authorizer.subscribe(self._on_rights_changed)
 
     def _on_rights_changed(self) -> None:

@@ -71,10 +71,7 @@ class SlowLog:
         """
         if method == _UNKNOWN:
             return
-        if method in _WITH_SECRETS:
-            shown = method.count("|") + 1
-            arguments = arguments[:shown] + [b"(redacted)"] * (len(arguments) - shown)
-        now_ms = self._clock.wall_ms()
+        arguments, now_ms = redacted(method, arguments), self._clock.wall_ms()
         self.entries.appendleft(
             SlowCommand(self._next_id, now_ms, took_ns // 1000, method, arguments, user_id, address, name)
         )
@@ -100,6 +97,14 @@ class SlowLog:
     def _trim(self) -> None:
         while len(self.entries) > self.entries_max:
             self.entries.pop()
+
+
+def redacted(method: str, arguments: list[bytes]) -> list[bytes]:
+    """Returns the arguments of the command `method`, with `(redacted)` in place of those that may hold a password."""
+    if method not in _WITH_SECRETS:
+        return arguments
+    shown = method.count("|") + 1
+    return arguments[:shown] + [b"(redacted)"] * (len(arguments) - shown)
 
 
 def shortened(arguments: list[bytes]) -> list[bytes]:

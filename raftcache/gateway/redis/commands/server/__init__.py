@@ -3,7 +3,7 @@
 - `auth`: AUTH, HELLO and ACL.
 - `clients`: CLIENT.
 - `config`: CONFIG GET and CONFIG SET.
-- `general`: PING and COMMAND.
+- `general`: PING, COMMAND, MONITOR and others.
 - `info`: INFO.
 - `slowlog`: SLOWLOG.
 - `tracking`: CLIENT TRACKING and the other subcommands for client-side caching.

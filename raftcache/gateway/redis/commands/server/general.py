@@ -2,11 +2,12 @@
 PING, COMMAND and others. INFO is in `info`.
 """
 
+from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_timeout_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import (
     INTEGER,
     NO_ARGUMENTS,
@@ -68,6 +69,13 @@ def _parse_local_count(argument: bytes) -> int:
     if count not in (0, 1):
         raise CommandError("ERR value is out of range, value must between 0 and 1")
     return count
+
+
+def _monitor(client: RedisClient) -> object:
+    """Runs MONITOR, after which the client gets a line for each command that any node accepts."""
+    client.transaction.refuse_if_open()
+    client.access.record_change("redis.monitor", "all Redis databases", None)
+    return DeferredReply(partial(client.services.monitors.add, client))
 
 
 def _command_row(command: RedisCommand[RedisClient]) -> object:
@@ -163,6 +171,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         serve=_waitaof,
         needs=RequiredRight.USER,
     ),
+    RedisCommand("monitor", f"admin {_NOSCRIPT_FLAGS}", NO_ARGUMENTS, serve=_monitor, in_multi="now"),
     RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand(
