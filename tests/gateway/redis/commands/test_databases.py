@@ -219,6 +219,18 @@ def test_swapdb_move_and_copy_say_what_they_cannot_do() -> None:
 
 
 @pytest.mark.slow
+def test_a_swap_is_refused_while_an_idempotency_key_may_be_retried() -> None:
+    """The retry would reach the other namespace, which lacks that key. The databases serve again at once."""
+    servers = RedisServers()
+    wire, _ = two_databases(servers)
+    number = wire.connection.client.services.databases.number_of("redis-1")
+    for table in tables(servers):
+        table.namespaces.stats[number].retryable_until_ms = table.clock_ms + 60_000
+    assert "may retry a write" in wire.call("SWAPDB 0 1")
+    assert (set(), b"zero") == (servers.nodes.lead().engine.metadata.namespaces.suspensions(), wire.call("GET k"))
+
+
+@pytest.mark.slow
 def test_a_watch_tells_apart_equal_revisions_of_swapped_databases() -> None:
     """The databases lie in two shards, and their keys have the same revision."""
     servers = RedisServers(shards=2, kind="pinned")

@@ -75,6 +75,7 @@ def test_conditional_writes_get_the_replies_of_valkey(kind: str) -> None:
     assert (kind == "sharded") == str(wire.call("MSETEX 2 a 1 b 2")).startswith("CROSSSLOT")
 
 
+@pytest.mark.slow
 def test_a_comparison_that_is_sent_again_keeps_its_first_reply() -> None:
     """The first attempt has released the lock, and its reply was lost with the leader."""
     servers = RedisServers()

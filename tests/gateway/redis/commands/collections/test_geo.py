@@ -88,6 +88,7 @@ def test_places_are_stored_measured_and_found(kind: str) -> None:
     assert [b"east", b"west"] == wire.call("ZRANGE {g}2 0 -1")
 
 
+@pytest.mark.slow
 def test_the_cells_of_an_area_have_all_its_positions() -> None:
     """They are few and distinct for every size and shape, also at the poles and the date line."""
     draw = random.Random(0)
