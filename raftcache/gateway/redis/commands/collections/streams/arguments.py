@@ -146,16 +146,15 @@ def check_entry(limits: LimitsSection, key: bytes, options: ArgumentReader) -> N
 class ReadOptions:
     """The options of XREAD or XREADGROUP."""
 
-    def __init__(self, options: ArgumentReader) -> None:
-        """Parses the arguments, except for the ids. Raises: `CommandError`."""
+    def __init__(self, options: ArgumentReader, *, in_group: bool) -> None:
+        """Parses the arguments of XREADGROUP if `in_group`, or else of XREAD, except for the ids. Raises: `CommandError`."""
         self.count: int = INTEGER_MAX
         """The most entries to return of each stream."""
         self.block_ms = -1
         """The value of BLOCK, in which 0 means for ever, or -1 without that option."""
-        self.has_group = False
         self.group = self.consumer = b""
         self.needs_ack = True
-        is_xread = options.name == "xread"
+        has_group = False
         while not options.accept(b"STREAMS", 1):
             if options.accept(b"COUNT"):
                 self.count = max(0, options.integer()) or INTEGER_MAX
@@ -163,19 +162,19 @@ class ReadOptions:
                 self.block_ms = parse_timeout_ms(options.take())
             elif not (name := (options.accept_any((b"GROUP",), 2) or options.accept_any((b"NOACK",))).decode()):
                 raise CommandError(SYNTAX_ERROR)
-            elif is_xread:
+            elif not in_group:
                 raise CommandError(f"ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.")
             elif name == "GROUP":
-                self.has_group, self.group, self.consumer = True, options.take(), options.take()
+                has_group, self.group, self.consumer = True, options.take(), options.take()
             else:
                 self.needs_ack = False
         streams, odd = divmod(options.left(), 2)
         if odd:
             raise CommandError(
                 f"ERR Unbalanced '{options.name}' list of streams: for each stream key an ID or "
-                f"'{'$' if is_xread else '>'}' must be specified."
+                f"'{'>' if in_group else '$'}' must be specified."
             )
-        if not (is_xread or self.has_group):
+        if in_group and not has_group:
             raise CommandError("ERR Missing GROUP option for XREADGROUP")
         self.keys = options.take_many(streams)
         self.ids = options.rest()

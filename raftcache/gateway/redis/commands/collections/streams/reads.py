@@ -16,7 +16,7 @@ from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight, Wait
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import OPTIONS, ArgumentReader
+from raftcache.gateway.redis.execution.syntax import OPTIONS, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, CommandError, EncodedReply
 from raftcache.statemachine.collections.consumer_groups import UNKNOWN, PendingEntry
 from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, format_id
@@ -44,9 +44,12 @@ class _StreamsReply(ReplyBuilder):
         return self.finish() if self.count else NULL_ARRAY
 
 
-def _xread(view: SlotView, reader: ArgumentReader) -> object:
-    """Runs XREAD once, without waiting."""
-    options = ReadOptions(reader)
+def _read(view: SlotView, reader: ArgumentReader, in_group: bool) -> object:
+    """Runs XREAD or XREADGROUP once, without waiting."""
+    return (_xreadgroup if in_group else _xread)(view, ReadOptions(reader, in_group=in_group))
+
+
+def _xread(view: SlotView, options: ReadOptions) -> object:
     after = [_id_to_read_after(view, key, options.ids[at]) for at, key in enumerate(paced(options.keys))]
     reply = _StreamsReply(view)
     for at, key in enumerate(paced(options.keys)):
@@ -72,9 +75,8 @@ def _id_to_read_after(view: SlotView, key: bytes, given: bytes) -> bytes:
     return stream.last_id if given == b"$" else parse_id(given)
 
 
-def _xreadgroup(view: SlotView, reader: ArgumentReader) -> object:
-    """Runs XREADGROUP once, without waiting."""
-    options, after = ReadOptions(reader), []
+def _xreadgroup(view: SlotView, options: ReadOptions) -> object:
+    after: list[bytes] = []
     for at, key in enumerate(paced(options.keys)):
         require_group(stream_at(view, key), key, options.group, _NO_GROUP)
         given = options.ids[at]
@@ -131,30 +133,30 @@ def _deliver_again(view: SlotView, member: GroupMember, first: bytes, count: int
     return reply.finish()
 
 
-def _keys(reader: ArgumentReader) -> list[bytes]:
+def _keys(reader: ArgumentReader, in_group: bool) -> list[bytes]:
     """Returns the command's keys, or none if its options are invalid. As in Redis, it then fails only when it runs."""
     try:
-        return ReadOptions(reader).keys
+        return ReadOptions(reader, in_group=in_group).keys
     except CommandError:
         return []
 
 
-def _waits(reader: ArgumentReader) -> Wait | None:
-    options = ReadOptions(reader)
+def _waits(reader: ArgumentReader, in_group: bool) -> Wait | None:
+    options = ReadOptions(reader, in_group=in_group)
     if options.block_ms < 0:
         return None
-    return Wait(ValueType.STREAM, options.block_ms, options.count if options.has_group else 0, group=options.group)
+    return Wait(ValueType.STREAM, options.block_ms, options.count if in_group else 0, group=options.group)
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         name,
         flags + " blocking movablekeys",
-        OPTIONS.at_least(count),
-        run,
+        OPTIONS.at_least(count) + fixed(in_group=in_group),
+        _read,
         find_keys=_keys,
         waits=_waits,
         needs=RequiredRight.KEYS,
     )
-    for name, flags, count, run in [("xread", "readonly", 3, _xread), ("xreadgroup", "write", 6, _xreadgroup)]
+    for name, flags, count, in_group in [("xread", "readonly", 3, False), ("xreadgroup", "write", 6, True)]
 ]
