@@ -29,6 +29,7 @@ PYTEST_ARGS ?=
 CONVENTIONS := tests/project tests/deploy/test_spell_out.py
 WITHOUT_CONVENTIONS := $(addprefix --ignore=,$(CONVENTIONS))
 NODE_MODULES := clients/nodejs/node_modules
+export PATH := $(CURDIR)/build/redis/bin:$(PATH)
 
 # `RUN` is Python in the tree that NATIVE chooses: this one, or the copy with the compiled wheel unpacked over it.
 RUN_NATIVE = $(filter-out 0,$(NATIVE))
@@ -55,7 +56,7 @@ test: setup $(NODE_MODULES)/.installed ## Run the quick tests, which cover every
 
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
 # leave a core idle too, so the slow tests of the interpreted build run beside them.
-check: setup ## Run everything that CI runs (half an hour).
+check: setup redis ## Run everything that CI runs (half an hour).
 	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift proto-breaking site
 	@$(MAKE) test
 	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
@@ -140,6 +141,9 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 
 ##@ More tests
 
+redis: ## Install the Redis 7.4 with which the tests compare replies, in build/redis.
+	@scripts/install_redis.sh $(CURDIR)/build/redis
+
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
@@ -163,13 +167,13 @@ test-native: native-tree $(NODE_MODULES)/.installed ## Run the quick and slow te
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
-test-long: setup $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
+test-long: setup redis $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
 
 # make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
 # Each command in these tests has a time limit of its own.
-test-deploy: setup .venv-redis/.installed ## Build the image, and run each deployment from install to restore (needs root).
+test-deploy: setup redis .venv-redis/.installed ## Build the image, and run each deployment from install to restore (needs root).
 	@scripts/install_deploy_tools.sh $(CURDIR)/build/deploy/tools
 	@for group in kubernetes s3; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	WHEEL=$(WHEEL) $(BIN)/python -m pytest -v -s -m deploy --timeout 0 tests/deploy $(PYTEST_ARGS)

@@ -22,7 +22,7 @@ from hypothesis.internal.conjecture import providers
 
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.version import BUILD
-from tests.framework.processes.real_redis import redis, redis_cli  # noqa: F401 - fixtures
+from tests.framework.processes.real_redis import NOT_COMPARED, redis, redis_cli  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
@@ -38,6 +38,7 @@ if settings().derandomize:
 gc.disable()
 
 TOP = Path(__file__).parents[1]
+os.environ["PATH"] = f"{TOP / 'build/redis/bin'}{os.pathsep}{os.environ['PATH']}"  # See `make redis`.
 STARTS_PROCESSES = (
     "tests/integration",
     "tests/cli",
@@ -74,6 +75,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_report_header() -> str:
     """Returns the line of pytest's header that says whether the compiled or the interpreted build is tested."""
     return f"raftcache: the {BUILD} build"
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Says how many tests were skipped for lack of Redis."""
+    if count := sum(NOT_COMPARED in str(report.longrepr) for report in terminalreporter.stats.get("skipped", [])):
+        terminalreporter.write_line(f"{NOT_COMPARED} ({count} tests)", yellow=True, bold=True)
 
 
 @pytest.hookimpl(wrapper=True)

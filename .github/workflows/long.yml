@@ -44,7 +44,7 @@ jobs:
         run: |
           sudo apt-get update
           grep -hv '^chromium' requirements/debian{,-check,-redis}.txt | xargs sudo apt-get install --yes --no-install-recommends
-          sudo systemctl stop haproxy prometheus prometheus-redis-exporter redis-server
+          sudo systemctl stop haproxy prometheus prometheus-redis-exporter
           conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge grpcurl micromamba valkey-server=9
           sudo ln -s "$RUNNER_TEMP/conda/bin/"{grpcurl,micromamba,valkey-server} /usr/local/bin/
       - name: Prepare for Ubuntu's Docker and for Debian trees

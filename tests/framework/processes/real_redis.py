@@ -11,12 +11,19 @@ import pytest
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_port
 
+NOT_COMPARED = "NOT COMPARED WITH REDIS: `make redis` installs Redis 7.4"
+
+
+def require_redis() -> None:
+    """Skips the test unless `redis-server` is of the version that raftcache announces."""
+    if not shutil.which("redis-server") or b" v=7.4." not in subprocess.check_output(["redis-server", "--version"]):
+        pytest.skip(NOT_COMPARED)
+
 
 @pytest.fixture
 def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
     """Starts a fresh Redis, and yields the `redis-cli` command line that connects to it."""
-    if not (shutil.which("redis-server") and shutil.which("redis-cli")):
-        pytest.skip("NOT COMPARED with Redis: it is not installed (apt install redis-server)")
+    require_redis()
     command = ["redis-server", "--port", "0", "--unixsocket", "s", "--save", ""]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
         try:
@@ -29,8 +36,7 @@ def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
 @pytest.fixture
 def redis() -> Iterator[socket.socket]:
     """Starts a fresh Redis 7.4, and yields a socket that is connected to it."""
-    if not shutil.which("redis-server") or b" v=7.4." not in subprocess.check_output(["redis-server", "--version"]):
-        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.4 is not installed")
+    require_redis()
     port = free_port()
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:

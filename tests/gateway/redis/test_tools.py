@@ -14,7 +14,9 @@ from tests.framework.processes.ports import free_port
 pytestmark = [
     pytest.mark.long,
     pytest.mark.xdist_group("redis_tools"),
-    pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="NOT CHECKED: apt install redis-tools"),
+    pytest.mark.skipif(
+        not shutil.which("redis-benchmark"), reason="NOT CHECKED: `make redis` installs redis-benchmark"
+    ),
 ]
 
 
