@@ -8,7 +8,7 @@ import socket
 import pytest
 from redis import Redis
 
-from raftcache.gateway.redis.commands.unsupported import NEWER_THAN_7_0, UNSUPPORTED
+from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, RedisServers, Words, packed
 
@@ -239,10 +239,8 @@ def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> No
     ours = {name.decode().lower(): each for name, each in RedisServers(1).by_node.popitem()[1].table.commands.items()}
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         theirs = real.command()
-    assert set(theirs) - set(ours) == UNSUPPORTED - NEWER_THAN_7_0
-    # Since Redis 7.2, scripts may call all blocking commands, which then do not wait.
-    ours = {name: each for name, each in ours.items() if "blocking" not in each.flags}
-    assert [] == [
+    assert set(theirs) - set(ours) == UNSUPPORTED
+    assert ["wait"] == [
         name for name, each in ours.items() if ("noscript" in each.flags) != ("noscript" in theirs[name]["flags"])
     ]
 

@@ -111,10 +111,9 @@ def add_decimals(number: Decimal, delta: Decimal) -> bytes:
 
 def _parse_cursor(argument: bytes) -> int:
     """Parses the cursor of SCAN, HSCAN, SSCAN or ZSCAN as an unsigned 64-bit number. Raises: `CommandError`."""
-    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
-    if not re.fullmatch(rb"([+-]?\d{1,20})?", argument) or abs(int(argument or b"0")) >> 64:
+    if not re.fullmatch(rb"\s?\+?\d{1,20}", argument) or int(argument) >> 64:
         raise CommandError("ERR invalid cursor")
-    return int(argument or b"0") % (1 << 64)
+    return int(argument)
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:

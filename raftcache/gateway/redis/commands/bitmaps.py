@@ -117,15 +117,13 @@ def _bit_range(string: StringParts, first: int, last: int, unit_bits: int) -> tu
 
 def _bitcount(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     """Runs BITCOUNT, which returns the number of set bits in a value, or in a range of its bytes or bits."""
-    string = StringParts(view, view.look_up(key))
-    if not string.exists:
-        return 0
     if options.left() not in (0, 2, 3):
         raise CommandError(SYNTAX_ERROR)
     first, last = (options.integer(), options.integer()) if options.left() else (0, -1)
+    unit_bits, string = _read_unit(options), StringParts(view, view.look_up(key))
     if last < first < 0:
         return 0
-    lo, hi = _bit_range(string, first, last, _read_unit(options))
+    lo, hi = _bit_range(string, first, last, unit_bits)
     return sum([_read_bits(string, at, width).bit_count() for at, width in _pieces(lo, hi)])
 
 
@@ -140,15 +138,15 @@ def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> ob
     """
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
-    string = StringParts(view, view.look_up(key))
-    if not string.exists:
-        return -bit
     if options.left() > 3:
         raise CommandError(SYNTAX_ERROR)
     first = options.integer() if options.left() else 0
     has_end = options.left() > 0
     last, unit_bits = options.take() if has_end else b"-1", _read_unit(options)
-    lo, hi = _bit_range(string, first, parse_integer(last), unit_bits)
+    end, string = parse_integer(last), StringParts(view, view.look_up(key))
+    if not string.exists:
+        return -bit
+    lo, hi = _bit_range(string, first, end, unit_bits)
     for at, width in _pieces(lo, hi):
         if found := _read_bits(string, at, width) ^ (0 if bit else (1 << width) - 1):
             return at + width - found.bit_length()

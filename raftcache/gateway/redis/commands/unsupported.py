@@ -10,10 +10,7 @@ _NAMES: Final = """
 bgrewriteaof bgsave debug dump failover fcall fcall_ro function geoadd geodist geohash geopos georadius georadius_ro
 georadiusbymember georadiusbymember_ro geosearch geosearchstore lastsave latency lcs lolwut migrate module monitor move
 pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof swapdb sync
+hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof
 """
 
-_NEWER_NAMES: Final = "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl waitaof"
-
-NEWER_THAN_7_0: Final[frozenset[str]] = frozenset(_NEWER_NAMES.split())
-"""The unsupported commands that are new in Redis 7.2 and 7.4."""
-UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split()) | NEWER_THAN_7_0
+UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split())

@@ -44,6 +44,25 @@ local function bulk(text)
   return "$" .. #text .. "\r\n" .. text .. "\r\n"
 end
 
+-- Returns a number as text, by the rule of `format_double` in `protocol/replies.py`.
+function resp.format_double(number)
+  local size = math.abs(number)
+  if number ~= number then return "nan" end
+  if size == math.huge or size <= 2 ^ 62 and number % 1 == 0 then return format("%.0f", number) end
+  local text
+  -- Any 15 digits survive in a double, unless it is subnormal.
+  for decimals = size < 1e-307 and 0 or 14, 16 do
+    text = format("%." .. decimals .. "e", number)
+    if tonumber(text) == number then break end
+  end
+  local first, rest, exponent = text:match("^(-?%d)%.?(%d-)0*e(.*)")
+  exponent = tonumber(exponent)
+  local last = exponent - #rest -- The power of ten of the last digit.
+  if last >= 0 and last < 8 then return first .. rest .. ("0"):rep(last) end
+  if last < 0 and (last > -7 or math.abs(exponent) < 4) then return format("%." .. -last .. "f", number) end
+  return format("%s%s%se%+d", first, rest == "" and "" or ".", rest, exponent)
+end
+
 local function field(value, name, kind)
   local found = rawget(value, name)
   return type(found) == kind and found
@@ -54,7 +73,7 @@ local function tagged(value, resp3)
   if field(value, "err", "string") then return "-" .. line(value.err) .. "\r\n" end
   if field(value, "ok", "string") then return "+" .. line(value.ok) .. "\r\n" end
   if field(value, "double", "number") then
-    local text = format("%.17g", value.double)
+    local text = resp.format_double(value.double)
     return resp3 and "," .. text .. "\r\n" or bulk(text)
   end
   if field(value, "big_number", "string") then

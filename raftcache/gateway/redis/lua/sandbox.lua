@@ -187,7 +187,7 @@ local function convert_arguments(parts, count)
     local value = parts[i]
     local kind = type(value)
     if kind == "number" then
-      parts[i] = value > 0 and (DECIMALS[value] or value < 2 ^ 31 and value % 1 == 0 and format("%d", value)) or format("%.17g", value)
+      parts[i] = value > 0 and (DECIMALS[value] or value < 2 ^ 31 and value % 1 == 0 and format("%d", value)) or value == 0 and "0" or resp.format_double(value)
     elseif kind ~= "string" then
       return failure("Lua redis lib command arguments must be strings or integers")
     end

@@ -5,7 +5,9 @@ int   integer      str    simple string    dict  map        `EncodedReply`  anyt
 float double       `NULL_ARRAY`  nil in place of an array
 """
 
-from typing import Final
+import math
+from decimal import Decimal
+from typing import Final, cast
 
 from raftcache.errors import (
     DeadlineExpired,
@@ -103,8 +105,16 @@ def encode(value: object, protocol: int) -> bytes:
 
 
 def format_double(number: float) -> bytes:
-    """Returns a floating-point number as Redis 7.0 prints a score: with up to 17 significant digits, or as `inf`."""
-    return b"%.17g" % number
+    """Returns a number as Redis prints a score: with the fewest digits that identify it, and with an exponent only if
+    it is far from 1. `lua/resp.lua` has the same rule.
+    """
+    if number and abs(number) <= 2.0**62 and number.is_integer():
+        return b"%d" % int(number)
+    shortest = repr(number)
+    if not number or not math.isfinite(number) or 0.001 <= abs(number) < 10_000.0:
+        return shortest.removesuffix(".0").encode()
+    exact = Decimal(shortest)
+    return format(exact, "f" if -7 < cast(int, exact.as_tuple().exponent) < 8 else "e").encode()
 
 
 def encoded_bytes(value: object) -> int:

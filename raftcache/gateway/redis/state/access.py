@@ -35,8 +35,8 @@ RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it retries a password check that the node was unable to run."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
-_ON_KEYS: Final = "this user has no permissions to access one of the keys used as arguments"
-_ON_CHANNELS: Final = "this user has no permissions to access one of the channels used as arguments"
+_ON_KEYS: Final = "No permissions to access a key"
+_ON_CHANNELS: Final = "No permissions to access a channel"
 _NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
 
 OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]
@@ -240,9 +240,8 @@ class ClientAccess:
                 if not self.may_subscribe(name, is_pattern=needs is RequiredRight.PSUBSCRIBE):
                     raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
         elif forbidden := self._forbidden_command(call, namespace):
-            raise self.deny(
-                command.method, f"this user has no permissions to run the '{command.name}' command", forbidden
-            )
+            words = f"User {self.user_name()} has no permissions to run the '{command.name}' command"
+            raise self.deny(command.method, words, forbidden)
         elif needs is RequiredRight.EVAL or command.lists_keys:
             self._require_keys(call, namespace)
             rights = self._rights_in(namespace)

@@ -26,7 +26,9 @@ def parse_timeout_seconds(argument: bytes) -> int:
     Raises: `CommandError` if it is not a number, is negative or is too large.
     """
     timeout_ms = parse_decimal(argument, "ERR timeout is not a float or out of range") * 1000
-    if not -1 < timeout_ms <= INTEGER_MAX:
+    if timeout_ms > INTEGER_MAX:
+        raise CommandError("ERR timeout is out of range")
+    if timeout_ms <= -1:
         raise CommandError("ERR timeout is negative")
     return math.ceil(timeout_ms)
 

@@ -20,8 +20,8 @@ from raftcache.gateway.redis.execution.syntax import (
 from raftcache.gateway.redis.protocol.replies import CommandError, keyword, text
 
 _HELLO_NOAUTH: Final = (
-    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> option "
-    "can be used to authenticate the client and select the RESP protocol version at the same time"
+    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> "
+    "option can be used to authenticate the client and select the RESP protocol version at the same time"
 )
 
 

@@ -102,6 +102,7 @@ def _describe_client(client: ClientState, tracking: TrackingClient | None) -> st
         "psub": len(client.subscriptions.get(PATTERN, {})),
         "ssub": len(client.subscriptions.get(SHARDED, {})),
         "multi": len(transaction.queued) if transaction.open else -1,
+        "watch": len(transaction.watched),
         "qbuf": connection.unparsed_bytes(),
         "qbuf-free": 0,
         "argv-mem": 0,

@@ -140,5 +140,5 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     ),
     RedisCommand("command|list", _FLAGS, NO_ARGUMENTS, serve=_command_list, needs=RequiredRight.USER),
     RedisCommand("command|docs", _FLAGS, STRINGS.at_least(0), serve=lambda client, names: {}, needs=RequiredRight.USER),
-    RedisCommand("command|getkeys", _FLAGS, STRINGS.at_least(2), serve=_command_keys, needs=RequiredRight.USER),
+    RedisCommand("command|getkeys", _FLAGS, STRINGS, serve=_command_keys, needs=RequiredRight.USER),
 ]

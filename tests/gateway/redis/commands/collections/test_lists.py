@@ -13,7 +13,7 @@ FORMS = [
     *["LPUSH K V", "rpush K V", "lpush K M", "RPUSH K M", "RPUSH K M M", "LPUSHX K V V", "RPUSHX K V"],
     *["LPOP K", "rpop K", "lpop K I", "RPOP K I", "RPOP K 1 1", "LMOVE K K E E", "RPOPLPUSH K K"],
     *["LMPOP 2 K K E", "LMPOP 1 K E COUNT I", "LMPOP I K E", "LMPOP 1 K E COUNT 1 COUNT 1", "LMPOP 1 K E COUNT"],
-    *["LLEN K", "LINDEX K I", "LRANGE K I I", "LRANGE K 0 -1", "LSET K I V", "LTRIM K I I", "LTRIM K 2 -3"],
+    *["LLEN K", "LINDEX K I", "LRANGE K I I", "LRANGE K 0 -1", "LSET K J V", "LTRIM K I I", "LTRIM K 2 -3"],
     *["LREM K I V", "LREM K 0 V", "LINSERT K BEFORE V V", "LINSERT K after V V", "LINSERT K V V V"],
     *["LPOS K V", "LPOS K V O I", "LPOS K V O I O I", "LPOS K V COUNT I RANK I MAXLEN I", "LPOS K V O"],
     *["RENAME K K", "COPY K K REPLACE", "TYPE K", "SET s V", "GET K", "HLEN K", "EXPIRE K 9000 NX", "PERSIST K"],
@@ -24,6 +24,7 @@ CHOICES = {
     "V": ["", "0", "1", "1", "2", "long" * 50],
     "M": [" ".join(str(number // run % 3) for number in range(60)) for run in (1, 4, 25)],
     "I": ["0", "1", "2", "3", "17", "70", "-1", "-2", "-17", "-70", str(2**63 - 1), str(1 - 2**63), "x"],
+    "J": ["0", "1", "17", "70", "-1", "-17", "-70", "x"],  # LSET in Redis cuts its index to 32 bits.
     "E": ["LEFT", "left", "RIGHT", "right", "LEFT", "RIGHT", "up"],
     "O": ["RANK", "rank", "COUNT", "count", "MAXLEN", "x"],
     "T": ["0", "0", "1", "0.5", "1e2", "-1", "x", "inf", "1e100", ""],

@@ -78,6 +78,21 @@ def test_scores_are_parsed_and_printed_as_by_redis(redis: socket.socket) -> None
         )
 
 
+DOUBLES = (
+    "0.1 -2.5 3 1000000000000000000 5e+18 123456789012345690000000 0.000001 1e-7 1.2345e-5 0.00123456789 "
+    "1.23456789e-4 12345.678901 1.2345671234567e+6 -1234.5678901234 0.30000000000000004 5e-324 1.7976931348623157e+308 -inf"
+)
+
+
+def test_scores_are_printed_with_the_fewest_digits() -> None:
+    """Each of these texts of Redis comes back as it was sent: as a score, and as a script's argument or result."""
+    wire = RedisServers().connect()
+    script = b"redis.call('SET', KEYS[1], ARGV[1] + 0) return {redis.call('GET', KEYS[1]), {double = ARGV[1] + 0}}"
+    for text in DOUBLES.encode().split():
+        replies = wire.pipeline([b"ZADD", b"z", text, b"m"], "ZSCORE z m", [b"EVAL", script, b"1", b"k", text])
+        assert [text, [text, text]] == replies[1:]
+
+
 @pytest.mark.slow
 def test_replies_have_the_shapes_of_redis_in_scripts_and_transactions(redis: socket.socket) -> None:
     """A script sees doubles and pairs by its own protocol, and a blocking pop in a transaction replies at once."""

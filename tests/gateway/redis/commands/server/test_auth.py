@@ -54,9 +54,10 @@ def test_replies_are_those_of_redis_with_the_same_users(servers: SecuredServers,
         assert [b"+OK\r\n"] * 2 == [lines.readline(), lines.readline()]
     for line in LIKE_REDIS:
         commands = [[words.get(word, word.encode()) for word in each.split()] for each in f"{line};QUIT".split(";")]
-        with socket.create_connection(redis.getpeername()) as connection, connection.makefile("rb") as lines:
-            connection.sendall(packed(*commands))
-            expected = lines.read().splitlines()
+        with socket.create_connection(redis.getpeername()) as connection:
+            # In a pipeline, Redis forgets to reply to a wrong password.
+            replies = [connection.sendall(packed(each)) or connection.recv(1 << 16) for each in commands]
+        expected = b"".join(replies).splitlines()
         wire = servers.anonymous()
         wire.pipeline(*commands)
         assert expected == [each.partition(b": user ada may not ")[0] for each in wire.received.splitlines()], line

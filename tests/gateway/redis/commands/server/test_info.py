@@ -73,10 +73,10 @@ def test_made_up_error_prefixes_take_bounded_memory() -> None:
 
 
 def test_fields_have_the_names_and_the_order_of_redis(redis: socket.socket) -> None:
-    """CLIENT INFO has all fields of Redis 7.0, and two of 7.2 behind them; INFO has a part."""
+    """CLIENT INFO has all fields of Redis; INFO has a part."""
     wire = RedisServers().connect()
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
-        assert [*real.client_info(), "lib-name", "lib-ver"] == re.findall(r"(\S+)=", wire.call("CLIENT INFO").decode())
+        assert list(real.client_info()) == re.findall(r"(\S+)=", wire.call("CLIENT INFO").decode())
         ours = [name for name in info(wire) if name != "raftcache_version"]
         assert ours == [name for name in real.info() if name in ours]
     assert b" laddr=127.0.0.1:7403 " in wire.call("CLIENT LIST")
