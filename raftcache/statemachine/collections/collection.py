@@ -3,6 +3,8 @@
 Its root, which is stored with the key, is `ROOT_HEAD` followed by one MessagePack array:
 
     [[event, ...], seed, state, [level, top node], ...]      one pair for each tree
+
+A tree with `CountedTree.arrivals` has them behind its top node.
 """
 
 from collections.abc import Iterator
@@ -84,6 +86,7 @@ class Collection:
                 for position, key in enumerate(keys):
                     target.insert_at(target.count, key, values[position])
             target.move_to_pages()
+            target.arrivals = tree.arrivals
 
     def encode_pages(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yields the items of `OptimisticCommit.pages`. Of the collection and its forks, only `encode_root` may be used

@@ -4,10 +4,16 @@ the members of a sorted set.
 A map that needs no pages keeps its fields in the order of their insertion, as Redis does for a small hash. A larger one
 is sorted by a hash of each field, which stands in front of it. That hash is the cursor of HSCAN, so a cursor is valid
 on every node and after any change.
+
+Redis keeps the order of insertion in *small* hashes and sets, which may need many pages. So such a map also has
+`CountedTree.arrivals`: for each item of the tree two bytes, a big-endian number that is higher for a later insertion.
+The number for the next insertion follows them.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain
+from struct import pack, unpack
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -15,11 +21,17 @@ from xxhash import xxh3_64_digest
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.nodes import ITEM_OVERHEAD_BYTES, Leaf
 from raftcache.statemachine.collections.tree import Chunk, Item
+from raftcache.statemachine.model.results import ValueType
 
 _HASH_BYTES: Final = 6
 """The length of a field's hash, which is also the scan cursor. 48 bits fit into a JavaScript or Lua number."""
 
 _CURSOR_END: Final = 1 << 48
+
+SMALL_LENGTH_MAX: Final = {ValueType.HASH: 512, ValueType.SET: 128, ValueType.ZSET: 128}
+"""The most elements of a small collection. These are Redis' defaults of `hash-max-listpack-entries` and its relatives."""
+SMALL_ELEMENT_BYTES_MAX: Final = 64
+"""The longest field or value of a small collection, which is Redis' `hash-max-listpack-value`."""
 
 
 class FieldMap:
@@ -53,7 +65,12 @@ class FieldMap:
         """Sets `field` to `value`, and returns its old value, or None if the field is new."""
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is None:
-            old = tree.put(self._key_of(field), value)
+            key = self._key_of(field)
+            old = tree.put(key, value)
+            if tree.arrivals and not self._is_small(tree.count, [field, value]):
+                tree.arrivals = b""
+            elif tree.arrivals and old is None:
+                self._note_arrival(tree.rank(key))
             self._maybe_drop_hashes()
             return old
         page_bytes = self.collection.pager.page_bytes
@@ -75,7 +92,11 @@ class FieldMap:
         leaf = self._tree.only_leaf()
         if leaf is not None:
             return self._tree.remove_at(leaf.keys.index(field))[1] if field in leaf.keys else None
-        old = self._tree.remove(self._key_of(field))
+        tree, key = self._tree, self._key_of(field)
+        if tree.arrivals and tree.get(key) is not None:
+            at = 2 * tree.rank(key)
+            tree.arrivals = tree.arrivals[:at] + tree.arrivals[at + 2 :]
+        old = tree.remove(key)
         self._maybe_drop_hashes()
         return old
 
@@ -86,6 +107,12 @@ class FieldMap:
 
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
         """Like `CountedTree.chunks`, but yields fields and values, by default those of the whole map."""
+        if self._tree.arrivals:
+            fields, values = self._in_order_of_arrival()
+            end = len(fields) if hi < 0 else hi
+            if lo < end:
+                yield fields[lo:end], values[lo:end]
+            return
         hashed = self._tree.only_leaf() is None
         for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values
@@ -95,11 +122,14 @@ class FieldMap:
         fields and values total `bytes_max` bytes.
 
         A scan begins with the cursor 0, and has ended when it gets 0 back. A field that exists throughout the scan is
-        returned at least once. A map without pages is returned whole.
+        returned at least once. A small map is returned whole.
         """
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:
             return 0, leaf.keys.copy(), leaf.values.copy()
+        if tree.arrivals:
+            all_fields, all_values = self._in_order_of_arrival()
+            return 0, all_fields, all_values
         found: list[bytes] = []
         found_values: list[bytes] = []
         first = tree.rank(cursor.to_bytes(_HASH_BYTES, "big")) if cursor < _CURSOR_END else tree.count
@@ -125,14 +155,51 @@ class FieldMap:
         items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
         items[self._key_of(field)] = value
         keys = sorted(items)
+        if self._is_small(len(keys), [*leaf.keys, *leaf.values, field, value]):
+            numbers = {key: number for number, key in enumerate(items)}
+            self._tree.arrivals = pack(f">{len(keys) + 1}H", *[numbers[key] for key in keys], len(keys))
         self._tree.set_only_leaf(keys, [items[key] for key in keys])
         self._tree.move_to_pages()
 
+    def _is_small(self, length: int, strings: list[bytes]) -> bool:
+        """Returns whether this map keeps its order of insertion with `length` fields, and these fields and values."""
+        value_type = self.collection.value_type
+        return (
+            value_type is not ValueType.ZSET
+            and length <= SMALL_LENGTH_MAX[value_type]
+            and max(map(len, strings)) <= SMALL_ELEMENT_BYTES_MAX
+        )
+
+    def _arrival_numbers(self) -> tuple[int, ...]:
+        return unpack(f">{len(self._tree.arrivals) // 2}H", self._tree.arrivals)
+
+    def _note_arrival(self, rank: int) -> None:
+        """Gives the item that was inserted at position `rank` the highest number."""
+        arrivals = self._tree.arrivals
+        if arrivals.endswith(b"\xff\xff"):
+            numbers = self._arrival_numbers()
+            ascending = sorted(numbers)
+            arrivals = pack(f">{len(numbers)}H", *[bisect_left(ascending, number) for number in numbers])
+        following = (int.from_bytes(arrivals[-2:], "big") + 1).to_bytes(2, "big")
+        self._tree.arrivals = arrivals[: 2 * rank] + arrivals[-2:] + arrivals[2 * rank : -2] + following
+
+    def _in_order_of_arrival(self) -> Chunk:
+        """Returns all fields and values of a map that has `CountedTree.arrivals`, in the order of their insertion."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        for some_keys, some_values in self._tree.chunks(0, self._tree.count):
+            keys += some_keys
+            values += some_values
+        ranks = sorted(range(len(keys)), key=self._arrival_numbers().__getitem__)
+        return [keys[rank][_HASH_BYTES:] for rank in ranks], [values[rank] for rank in ranks]
+
     def _maybe_drop_hashes(self) -> None:
         """Removes the hash in front of each field if the last change has shrunk the map to a single leaf."""
-        leaf = self._tree.only_leaf()
+        tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:
-            self._tree.set_only_leaf(_fields_of(leaf.keys), leaf.values.copy())
+            fields, values = self._in_order_of_arrival() if tree.arrivals else (_fields_of(leaf.keys), leaf.values)
+            tree.set_only_leaf(fields, values.copy())
+            tree.arrivals = b""
 
 
 def _fields_of(keys: list[bytes]) -> list[bytes]:

@@ -87,12 +87,16 @@ class CountedTree:
         self._top = top
         self.count = count
         """The number of items."""
+        self.arrivals = b""
+        """The order in which a small `FieldMap` got its items, or b"". The tree only stores it with its top node."""
         self._last_read: Leaf | None = None
         """A cache of the last leaf of ordinary size that was read. Commands often read an item and then change it."""
 
     def fork(self, pager: Pager) -> "CountedTree":
         """Returns a tree with the same items that can be changed through `pager` without changing this one."""
-        return CountedTree(pager, self._top, self.count)
+        fork = CountedTree(pager, self._top, self.count)
+        fork.arrivals = self.arrivals
+        return fork
 
     def only_leaf(self) -> Leaf | None:
         """Returns the leaf that holds all items, or None if the tree has pages. The caller must not change it."""
@@ -502,7 +506,10 @@ class CountedTree:
     def encode_top(self) -> tuple[list[Any], int]:
         """Returns the top node as an array for `decode_tree`, and the bytes that the tree counts toward a quota."""
         top = self._top
-        return [top.level if isinstance(top, Branch) else 0, top.fields()], _subtree_footprint(top)
+        encoded: list[Any] = [top.level if isinstance(top, Branch) else 0, top.fields()]
+        if self.arrivals:
+            encoded.append(self.arrivals)
+        return encoded, _subtree_footprint(top) + len(self.arrivals)
 
     def _encode_children(self, branch: Branch) -> Iterator[tuple[int, bytes]]:
         for at, child in enumerate(branch.children):
@@ -529,7 +536,10 @@ def empty_tree(pager: Pager) -> CountedTree:
 def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
     """Returns the tree whose top node is `encoded`, an array from `CountedTree.encode`. `pager` reads its pages."""
     top = node_of(encoded[0], encoded[1])
-    return CountedTree(pager, top, top.item_count())
+    tree = CountedTree(pager, top, top.item_count())
+    if len(encoded) > 2:
+        tree.arrivals = encoded[2]
+    return tree
 
 
 def _item_bytes(key: bytes, value: bytes) -> int:

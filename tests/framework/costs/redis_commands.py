@@ -181,6 +181,7 @@ TEMPLATES = {
     "copy": "key {t}other [REPLACE]...",
     "memory|usage": "key [SAMPLES 0]...",
     "object|encoding": "key",
+    "object|refcount": "key",
     "select": "0",
     "flushdb": "SYNC",
     "flushall": "SYNC",
@@ -494,7 +495,7 @@ def argument_of(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
         case "number":
             return b"%d" % number
         case "float":
-            return b"9" * 2000 + b"e999"
+            return b"9" * 2000 + b"e-1700"
         case "script":
             return _SCRIPT.ljust(sizes.call_bytes // 2)
         case "sha":

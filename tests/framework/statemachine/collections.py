@@ -90,7 +90,7 @@ def reachable_pages(root: bytes, pages: dict[int, bytes]) -> list[int]:
 
     _, footprint, _, last_number = ROOT_HEAD.unpack_from(root)
     _, _, state, *tops = decode_fields(root[ROOT_HEAD.size :])
-    first, *others = [footprint_of(node_of(*top)) for top in tops]
+    first, *others = [footprint_of(node_of(*top[:2])) + sum(map(len, top[2:])) for top in tops]
     uncounted = min(sum(others), first, UNCOUNTED_GROUP_BYTES_MAX) if root[0] == ValueType.STREAM else 0
     assert footprint == len(state) + first + sum(others) - uncounted
     assert len(set(reached)) == len(reached)

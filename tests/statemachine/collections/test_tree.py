@@ -113,7 +113,7 @@ def test_a_field_map_matches_a_dictionary(seed: int) -> None:
 def test_a_scan_returns_every_field_that_stays() -> None:
     """A cursor stays valid while other fields come and go."""
     draw, stored = random.Random(0), StoredCollection(ValueType.HASH, 100)
-    fields, staying = FieldMap(stored.open()), {b"stays%d" % number for number in range(200)}
+    fields, staying = FieldMap(stored.open()), {b"stays%d" % number for number in range(600)}
     for name in staying:
         fields.put(name, b"")
     cursor, found = 0, []

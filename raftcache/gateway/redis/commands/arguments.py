@@ -2,9 +2,11 @@
 `CommandError`s with Redis' own texts.
 """
 
+import math
 import re
 from dataclasses import dataclass
-from decimal import Decimal
+from decimal import Context, Decimal
+from functools import lru_cache
 from typing import Final
 
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, NO_EXPIRY, KeyExpiry, expiry_at, expiry_in
@@ -15,7 +17,18 @@ from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 SET_FLAGS: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
 GETEX_FLAGS: Final = (b"PERSIST",)
 
-_FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
+NOVALUES_ERROR: Final = "ERR NOVALUES option can only be used in HSCAN"
+
+_FLOAT_BYTES_MAX: Final = 5119
+"""The longest text of a `long double` that Redis reads."""
+_DECIMAL: Final = re.compile(rb"(?i)[+-]?(?:(?:\d++\.?\d*|\.\d+)(?:e[+-]?\d{1,5})?|inf|infinity)")
+_HEXADECIMAL: Final = re.compile(rb"(?i)[+-]?0x(?:[\da-f]{1,16}\.?[\da-f]{0,16}|\.[\da-f]{1,16})(?:p[+-]?\d{1,2})?")
+_LONG_DOUBLE_MIN: Final = Decimal("2e-4951")
+_LONG_DOUBLE_MAX: Final = Decimal("1.18973149535723176505e4932")
+_FORTY_DIGITS: Final = Context(prec=40)
+"""Twice the digits of a `long double`. Cutting operands to these bounds the time to round them."""
+_EXACT: Final = Context(prec=20_000)
+"""Enough digits to round no sum or product of two `long double`s."""
 
 
 @dataclass(slots=True)
@@ -94,19 +107,46 @@ def parse_timeout_ms(argument: bytes) -> int:
 
 
 def parse_decimal(value: bytes, error: str = "ERR value is not a valid float") -> Decimal:
-    """Parses an operand of INCRBYFLOAT or HINCRBYFLOAT. Raises: `CommandError` with the text `error`."""
-    if not _FLOAT.fullmatch(value):
-        raise CommandError(error)
-    return Decimal(value.decode())
+    """Parses a number that Redis reads as a `long double`, such as an operand of INCRBYFLOAT. It may be infinite.
+
+    Raises: `CommandError` with the text `error`.
+    """
+    if len(value) <= _FLOAT_BYTES_MAX:
+        if _DECIMAL.fullmatch(value):
+            number = _FORTY_DIGITS.create_decimal(value.decode())
+            if not number or number.is_infinite() or _LONG_DOUBLE_MIN <= number.copy_abs() <= _LONG_DOUBLE_MAX:
+                return number
+        elif _HEXADECIMAL.fullmatch(value):
+            return Decimal(float.fromhex(value.decode()))
+    raise CommandError(error)
 
 
 def add_decimals(number: Decimal, delta: Decimal) -> bytes:
-    """Returns the sum of two numbers as INCRBYFLOAT stores it: without an exponent, and with at most 17 decimals.
-    Raises: `CommandError` if one of them is infinite.
+    """Returns the sum of two numbers as INCRBYFLOAT stores it: without an exponent, and with at most 17 decimals. It has
+    the rounding errors of Redis on x86-64, whatever this machine is. Raises: `CommandError` if it is not finite.
     """
-    if not (number.is_finite() and delta.is_finite()):
-        raise CommandError("ERR increment would produce NaN or Infinity")
-    return format(number + delta, "z.17f").rstrip("0").rstrip(".").encode()
+    if number.is_finite() and delta.is_finite():
+        total = _long_double(_EXACT.add(_long_double(number), _long_double(delta)))
+        if total.copy_abs() <= _LONG_DOUBLE_MAX:
+            return format(total, "z.17f").rstrip("0").rstrip(".").encode()
+    raise CommandError("ERR increment would produce NaN or Infinity")
+
+
+def _long_double(number: Decimal) -> Decimal:
+    """Rounds a finite number to 64 significant bits, and a tie to the even neighbour."""
+    if abs(number.adjusted()) > 310:  # Beyond the range of a double, exact rounding would take milliseconds.
+        return _FORTY_DIGITS.plus(number)
+    # Multiplied by 2 ** shift, the number has 64 to 68 bits before its point.
+    shift = 63 - math.floor(number.adjusted() * math.log2(10))
+    scaled = _EXACT.multiply(number, _power_of_two(shift))
+    excess = int(scaled).bit_length() - 64
+    mantissa = _EXACT.to_integral_value(_EXACT.multiply(scaled, _power_of_two(-excess)))
+    return _EXACT.multiply(mantissa, _power_of_two(excess - shift))
+
+
+@lru_cache
+def _power_of_two(exponent: int) -> Decimal:
+    return _EXACT.power(2, exponent) if exponent >= 0 else _EXACT.scaleb(_EXACT.power(5, -exponent), exponent)
 
 
 def _parse_cursor(argument: bytes) -> int:

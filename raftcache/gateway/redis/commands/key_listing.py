@@ -14,6 +14,7 @@ from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.config.settings import KEY_BYTES_CEILING
+from raftcache.gateway.redis.commands.arguments import NOVALUES_ERROR
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -60,6 +61,8 @@ def parse_scan(cursor: int, options: ArgumentReader) -> ScanOptions:
     while options.left():
         if options.accept(b"MATCH"):
             glob = options.take()
+        elif options.accept(b"NOVALUES"):
+            raise CommandError(NOVALUES_ERROR)
         elif options.accept(b"TYPE"):
             type_name = options.take().lower()
         elif not options.accept(b"COUNT") or (count := options.integer()) < 1:

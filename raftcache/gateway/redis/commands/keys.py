@@ -8,17 +8,21 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import MILLISECONDS, SECONDS, UNIX_MILLISECONDS, UNIX_SECONDS, TimeUnit
+from raftcache.gateway.redis.commands.collections.unordered import are_integers, encoding_of
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.statemachine.collections.element_list import ElementList
+from raftcache.statemachine.collections.field_map import SMALL_LENGTH_MAX, FieldMap
 from raftcache.statemachine.model.footprint import footprint
-from raftcache.statemachine.model.results import TYPE_NAMES
+from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
 
-_ENCODINGS: Final = [b"raw", b"hashtable", b"hashtable", b"quicklist", b"skiplist", b"stream", b"raw"]
-"""The reply of OBJECT ENCODING for each `ValueType`."""
+_EMBEDDED_BYTES_MAX: Final = 44
+_LISTPACK_BYTES_MAX: Final = 8192
+"""The longest string that Redis calls `embstr`, and the most bytes of a list that it calls `listpack`."""
 
 
 def _delete(view: SlotView, keys: list[bytes]) -> object:
@@ -172,9 +176,27 @@ def _memory_usage(view: SlotView, key: bytes, options: ArgumentReader) -> object
 
 
 def _object_encoding(view: SlotView, key: bytes) -> object:
-    """Runs OBJECT ENCODING. Returns Redis' general encoding for the key's type, or nil if the key is absent."""
-    item = view.find(key, counted=True)
-    return None if item is None else _ENCODINGS[item.value_type]
+    """Runs OBJECT ENCODING. Returns the encoding that Redis would give a new key with this content, or nil."""
+    item = view.look_up(key)
+    if item is None:
+        return None
+    if item.collection is None:
+        return b"int" if are_integers([item.value]) else b"embstr" if len(item.value) <= _EMBEDDED_BYTES_MAX else b"raw"
+    if item.value_type is ValueType.LIST:
+        size = 0
+        for elements in ElementList(item.collection).chunks(0, item.collection.length()):
+            size += 2 * len(elements) + sum(map(len, elements))
+            if size > _LISTPACK_BYTES_MAX:
+                return b"quicklist"
+        return b"listpack"
+    if item.value_type in SMALL_LENGTH_MAX:
+        return encoding_of(FieldMap(item.collection))
+    return b"stream" if item.value_type is ValueType.STREAM else b"raw"
+
+
+def _object_refcount(view: SlotView, key: bytes) -> object:
+    """Runs OBJECT REFCOUNT. Returns 1, because keys share no values, or nil if the key is absent."""
+    return None if view.find(key, counted=True) is None else 1
 
 
 def _expire_command(name: str, unit: TimeUnit) -> RedisCommand[RedisClient]:
@@ -220,4 +242,5 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("copy", "write denyoom", KEY + KEY + OPTIONS, _copy, check=_check_copy, access="r rw"),
     RedisCommand("memory|usage", "readonly", KEY + OPTIONS, _memory_usage),
     RedisCommand("object|encoding", "readonly", KEY, _object_encoding),
+    RedisCommand("object|refcount", "readonly", KEY, _object_refcount),
 ]

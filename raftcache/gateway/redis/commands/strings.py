@@ -1,10 +1,5 @@
-"""The commands on string values: GET, SET, MGET, INCR, APPEND and their relatives.
+"""The commands on string values: GET, SET, MGET, INCR, APPEND and their relatives."""
 
-Caveat: INCRBYFLOAT adds decimal numbers, whereas Redis adds the platform's `long double`. So its last digits lack
-Redis' rounding noise.
-"""
-
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -169,6 +164,8 @@ def _join_values(replies: list[bytes]) -> bytes:
 
 def _mset(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSET on keys of one slot. Each key gets the default TTL."""
+    if len(pairs) % 2:
+        raise wrong_arity("mset")
     for at in range(0, len(pairs), 2):
         view.put(pairs[at], pairs[at + 1], DEFAULT_EXPIRY)
     return "OK"
@@ -176,6 +173,8 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
+    if len(pairs) % 2:
+        raise wrong_arity("msetnx")
     if any(view.find(key) is not None for key in paced(pairs[::2])):
         return 0
     _mset(view, pairs)
@@ -245,18 +244,10 @@ def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
     return string.length()
 
 
-def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
-    """Returns a function that validates the key-value pairs of the command `name`: each key must have a value, and no
-    value may exceed the limit.
-    """
-
-    def check(limits: LimitsSection, pairs: list[bytes]) -> None:
-        if len(pairs) % 2:
-            raise wrong_arity(name)
-        for value in paced(pairs[1::2]):
-            check_value(value, limits)
-
-    return check
+def _check_pairs(limits: LimitsSection, pairs: list[bytes]) -> None:
+    """Raises `InvalidRequest` if a value of MSET or MSETNX exceeds the limit."""
+    for value in paced(pairs[1::2]):
+        check_value(value, limits)
 
 
 def _check_setrange(limits: LimitsSection, key: bytes, offset: int, part: bytes) -> None:
@@ -301,11 +292,11 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "write denyoom",
         KEYS_WITH_VALUES,
         _mset,
-        check=_pairs_check("mset"),
+        check=_check_pairs,
         multi_slot=MultiSlotRule(b"SET", lambda _: OK),
         access="w",
     ),
-    RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_pairs_check("msetnx")),
+    RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_check_pairs),
     RedisCommand("incr", _ADDS, KEY + fixed(delta=1), _incr, fast_path=fast_paths.INCR),
     RedisCommand("decr", _ADDS, KEY + fixed(delta=-1), _incr, fast_path=fast_paths.INCR),
     RedisCommand("incrby", _ADDS, KEY + INTEGER, _incr, fast_path=fast_paths.INCR),

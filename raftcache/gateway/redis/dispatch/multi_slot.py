@@ -209,8 +209,11 @@ class MultiSlotRequest:
 
 
 def _rule_of(call: CommandCall) -> MultiSlotRule | None:
-    """Returns how to divide a command by key, or None if it stays whole, as a long one does in a pinned database."""
-    return None if call.pinned and len(call.keys) > IN_FLIGHT_MAX else call.command.multi_slot
+    """Returns how to divide a command by key, or None if it stays whole, as a long one does in a pinned database.
+    So does an MSET that lacks a value, which then fails.
+    """
+    rule = None if call.pinned and len(call.keys) > IN_FLIGHT_MAX else call.command.multi_slot
+    return None if rule is None or (len(call.arguments) - 1) % call.command.key_positions[2] else rule
 
 
 def _merge_replies(call: CommandCall, pieces: list[bytes], errors: list[bytes]) -> bytes:

@@ -1,8 +1,4 @@
-"""The commands on hashes, which map fields to values: HSET, HGET, HGETALL and their relatives.
-
-Caveat: a small hash keeps its fields in the order of their insertion, as in Redis, but only while it fits into one page
-(`limits.collection_page_bytes`). Redis promises no order either.
-"""
+"""The commands on hashes, which map fields to values: HSET, HGET, HGETALL and their relatives."""
 
 from decimal import Decimal
 from typing import Final
@@ -97,7 +93,7 @@ def _hincrby(view: SlotView, key: bytes, field: bytes, delta: int) -> object:
 
 
 def _hincrbyfloat(view: SlotView, key: bytes, field: bytes, delta: Decimal) -> object:
-    """Runs HINCRBYFLOAT, which adds to the number in a field in decimal arithmetic, and returns the sum as text."""
+    """Runs HINCRBYFLOAT, which adds to the number in a field, and returns the sum as text."""
     if not delta.is_finite():
         raise CommandError("ERR value is NaN or Infinity")
     fields = _hash_to_write(view, key)

@@ -1,6 +1,7 @@
 """The commands on sets: SADD, SMEMBERS, SINTER and their relatives. A set is a `FieldMap` whose values are empty.
 
-Redis promises no order of members, but returns a small set of integers sorted, and programs rely on that. So do these.
+Redis promises no order of members, but returns a small set in the order of insertion, or sorted if it has only
+integers. Programs rely on that, so these commands do the same.
 """
 
 from collections.abc import Callable, Iterator

@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import Any, Final
 
+from raftcache.gateway.redis.commands.arguments import NOVALUES_ERROR
 from raftcache.gateway.redis.commands.collections.arguments import parse_negatable
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
@@ -14,7 +15,7 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.field_map import SMALL_ELEMENT_BYTES_MAX, SMALL_LENGTH_MAX, FieldMap
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.limits import INTEGER_MAX
@@ -35,15 +36,8 @@ SORTED_INTEGERS_MAX: Final = 512
 `set-max-intset-entries`.
 """
 
-ORDERED_MEMBERS_MAX: Final = 128
-"""ZSCAN returns a sorted set of up to this many members in order, and in a single reply. It is Redis'
-`zset-max-listpack-entries`.
-"""
-
 ORDERED_BYTES_MAX: Final = 128 << 10
-"""ZSCAN returns a sorted set whole and in order only up to this size, as quotas count it. `ORDERED_MEMBERS_MAX` members
-of 64 bytes always fit.
-"""
+"""ZSCAN returns a sorted set whole and in order only up to this size, as quotas count it. A small one always fits."""
 
 ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
@@ -80,9 +74,7 @@ def scan_fields(
     fields = FieldMap(view.collection(key, value_type, counted=True))
     if not fields.length():
         return [b"0", []]
-    count, pattern, no_values = _scan_options(options)
-    if no_values and value_type is not ValueType.HASH:
-        raise CommandError("ERR NOVALUES option can only be used in HSCAN")
+    count, pattern, no_values = _scan_options(options, value_type)
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
     whole = _all_in_order(fields)
     while True:
@@ -103,7 +95,7 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
         return integers, integers
     if (
         collection.value_type is ValueType.ZSET
-        and fields.length() <= ORDERED_MEMBERS_MAX
+        and fields.length() <= SMALL_LENGTH_MAX[ValueType.ZSET]
         and collection.stored_footprint <= ORDERED_BYTES_MAX
     ):
         pairs = sorted(pair for names, scores in fields.chunks() for pair in zip(scores, names, strict=True))
@@ -122,6 +114,20 @@ def _sorted_integers(members: FieldMap) -> list[bytes]:
     return sorted(integers, key=int)
 
 
+def encoding_of(fields: FieldMap) -> bytes:
+    """Returns the name of the encoding that Redis would give a new hash, set or sorted set with these elements."""
+    value_type = fields.collection.value_type
+    if value_type is ValueType.SET and _sorted_integers(fields):
+        return b"intset"
+    general = b"skiplist" if value_type is ValueType.ZSET else b"hashtable"
+    if fields.length() > SMALL_LENGTH_MAX[value_type]:
+        return general
+    for names, values in fields.chunks():
+        if max(map(len, names + values), default=0) > SMALL_ELEMENT_BYTES_MAX:
+            return general
+    return b"listpack"
+
+
 def are_integers(members: list[bytes]) -> bool:
     """Returns whether all `members` are signed 64-bit integers in their shortest decimal form."""
     try:
@@ -132,11 +138,13 @@ def are_integers(members: list[bytes]) -> bool:
     return True
 
 
-def _scan_options(options: ArgumentReader) -> tuple[int, GlobPattern | None, bool]:
+def _scan_options(options: ArgumentReader, value_type: ValueType) -> tuple[int, GlobPattern | None, bool]:
     """Parses the options COUNT, MATCH and NOVALUES. The pattern is None if everything matches."""
     count, glob, no_values = 10, b"*", False
     while options.left():
         if options.accept(b"NOVALUES"):
+            if value_type is not ValueType.HASH:
+                raise CommandError(NOVALUES_ERROR)
             no_values = True
         elif options.accept(b"MATCH"):
             glob = options.take()

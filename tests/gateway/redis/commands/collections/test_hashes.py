@@ -108,7 +108,7 @@ def test_a_small_hash_has_the_order_of_redis(redis: socket.socket) -> None:
 def test_a_large_hash_is_scanned_and_sampled() -> None:
     """HSCAN returns each field once, and HRANDFIELD distinct fields or, with a negative count, any."""
     servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")
-    wire, names = servers.connect(servers.nodes[1]), [b"%d" % number for number in range(200)]
+    wire, names = servers.connect(servers.nodes[1]), [b"%d" % number for number in range(513)]
     wire.call([b"HSET", b"h", *(part for name in names for part in (name, name))])
     cursor, found = b"0", []
     while cursor != b"0" or not found:
@@ -117,4 +117,4 @@ def test_a_large_hash_is_scanned_and_sampled() -> None:
         found += pairs[::2]
     distinct, repeated = wire.pipeline("HRANDFIELD h 150", "HRANDFIELD h -300")
     assert (sorted(names), 150, 300) == (sorted(found), len(set(distinct) & set(names)), len(repeated))
-    assert 100 < len(set(repeated) & set(names)) < 200
+    assert 100 < len(set(repeated) & set(names)) < 300
