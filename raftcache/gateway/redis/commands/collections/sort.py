@@ -14,6 +14,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import SCORE_BYTES_MAX, parse_score
+from raftcache.gateway.redis.commands.collections.unordered import sorted_integers
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand
 from raftcache.gateway.redis.execution.limits import ELEMENT_WORK_BYTES
@@ -151,6 +152,8 @@ def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[
     length = source.length()
     if source.value_type is ValueType.LIST:
         yield from ElementList(source).chunks(lo, hi, left=not descending)
+    elif source.value_type is ValueType.SET and (integers := sorted_integers(FieldMap(source))):
+        yield integers[lo:hi]
     elif source.value_type is ValueType.SET:
         for members, _ in FieldMap(source).chunks(lo, hi):
             yield members

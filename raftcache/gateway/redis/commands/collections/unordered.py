@@ -91,7 +91,7 @@ def scan_fields(
 def _all_in_order(fields: FieldMap) -> Chunk | None:
     """Returns the ordered fields and values of a collection that Redis scans in a single reply, or else None."""
     collection = fields.collection
-    if collection.value_type is ValueType.SET and (integers := _sorted_integers(fields)):
+    if collection.value_type is ValueType.SET and (integers := sorted_integers(fields)):
         return integers, integers
     if (
         collection.value_type is ValueType.ZSET
@@ -103,7 +103,7 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
     return None
 
 
-def _sorted_integers(members: FieldMap) -> list[bytes]:
+def sorted_integers(members: FieldMap) -> list[bytes]:
     """Returns the members in numerical order, or [] unless they are at most `SORTED_INTEGERS_MAX` integers."""
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:
@@ -117,7 +117,7 @@ def _sorted_integers(members: FieldMap) -> list[bytes]:
 def encoding_of(fields: FieldMap) -> bytes:
     """Returns the name of the encoding that Redis would give a new hash, set or sorted set with these elements."""
     value_type = fields.collection.value_type
-    if value_type is ValueType.SET and _sorted_integers(fields):
+    if value_type is ValueType.SET and sorted_integers(fields):
         return b"intset"
     general = b"skiplist" if value_type is ValueType.ZSET else b"hashtable"
     if fields.length() > SMALL_LENGTH_MAX[value_type]:
