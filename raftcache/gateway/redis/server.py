@@ -32,6 +32,7 @@ from raftcache.gateway.redis.commands.collections.streams import info as stream_
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
 from raftcache.gateway.redis.commands.server.info import InfoCommand
+from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
@@ -67,7 +68,7 @@ class RedisServer:
         env = RedisEnv(gateway, node, limiter, settings, loop, self._on_turn)
         self.env: RedisEnv = env
         self.services: RedisServices = RedisServices(env, NamespaceUpdater(node))
-        self.table: CommandTable = CommandTable()
+        self.table: CommandTable = CommandTable(UNSUPPORTED)
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self._waiters = WaiterRegistry(env)
         self._executor = CallExecutor(
@@ -121,7 +122,7 @@ class RedisServer:
             *cluster.DISABLED,
         ]
         self.table.add(self.commands)
-        self._cluster_table = CommandTable()
+        self._cluster_table = CommandTable(UNSUPPORTED)
         self._cluster_table.add(self.commands + cluster.COMMANDS)
         self.cut_off: CutOffMonitor = CutOffMonitor(self.services)
         self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)

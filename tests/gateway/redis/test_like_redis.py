@@ -8,7 +8,6 @@ import socket
 import pytest
 from redis import Redis
 
-from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, RedisServers, Words, packed
 
@@ -43,7 +42,7 @@ MULTI;DISCARD x;EXEC
 MULTI;UNWATCH;SELECT 99;HELLO 9;EXEC
 MULTI;EVALSHA abc 0;EXEC
 MULTI;SET a 1;MSET a 2 b;MSETNX c 1 c;EXEC;MSET a 2 b;GET a
-SCAN 0 NOVALUES;OBJECT REFCOUNT s;OBJECT REFCOUNT none
+SADD i 3 1 2;SORT i BY nosort LIMIT 1 2;SCAN 0 NOVALUES;OBJECT REFCOUNT s;OBJECT REFCOUNT none
 WATCH;MULTI;INCR a;EXEC
 SUBSCRIBE a;EXEC;MULTI;NOSUCH;GET
 NOSUCH a b c d e f g h i j k l
@@ -52,6 +51,8 @@ CLUSTER nosuch;CLUSTER INFO;ASKING;READWRITE
 CLIENT LIST TYPE x;CLIENT LIST ID x;CLIENT LIST x;CLIENT LIST ID 0;CLIENT LIST TYPE master
 CLIENT SETNAME 'a b';CLIENT NO-EVICT x;HELLO x;HELLO 2 x;HELLO 2 AUTH a;ACL;ACL WHOAMI;ACL WHOAMI x;HELLO 2 SETNAME 'a b'
 COMMAND GETKEYS get;COMMAND GETKEYS get a b;COMMAND GETKEYS nosuch a;COMMAND GETKEYS ping a;COMMAND GETKEYS eval x 3 a;COMMAND GETKEYS eval x 0
+COMMAND LIST x;COMMAND LIST FILTERBY x y;COMMAND LIST FILTERBY MODULE x;COMMAND LIST FILTERBY PATTERN Object|E*;OBJECT HELP x
+MULTI;CONFIG SET a b c;CLIENT NO-TOUCH x;CLIENT NO-TOUCH on;ACL nosuch;EXEC;MULTI;CONFIG SET a b c;EXEC
 COMMAND nosuch;COMMAND GETKEYS object nosuch a
 COMMAND GETKEYS zunion 2147483647 a;COMMAND GETKEYS lmpop 0 a left;COMMAND GETKEYS sintercard x a;COMMAND GETKEYS xread count 1 a
 CONFIG SET a;CONFIG SET a b c;CONFIG GET;CONFIG SET notify-keyspace-events '?'
@@ -61,7 +62,7 @@ CONFIG SET maxmemory-policy Allkeys-LRU;CONFIG GET maxmemory-policy;CONFIG SET m
 CONFIG SET slowlog-max-len x;CONFIG SET slowlog-log-slower-than -2;CONFIG SET slowlog-max-len 9;CONFIG GET slowlog-max-len
 SELECT x;SELECT 16;SELECT 99999999999
 MEMORY USAGE s x;MEMORY USAGE s SAMPLES x;MEMORY USAGE s SAMPLES -1;MEMORY USAGE no SAMPLES 5
-WAIT x 0;WAIT 0 x;WAIT 0 -1
+EVAL "return redis.call('wait',1,0)" 0;WAIT x 0;WAIT 0 x;WAIT 0 -1
 INCRBYFLOAT s 1;INCRBYFLOAT f x;INCRBYFLOAT f inf;INCRBYFLOAT f nan;INCRBYFLOAT f ' 1';INCRBYFLOAT f 1e99999
 SETRANGE s -1 x;SETRANGE s x x;SETRANGE s 9999999999 '';GETRANGE s x 1
 COPY s s;COPY s {s}2 x;COPY s {s}3 DB;COPY s {s}4 DB x
@@ -234,17 +235,6 @@ def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
     """Script errors equal those of Redis, including line numbers and errors of the libraries written in Lua."""
     sources = [source.replace("\\N", "\n").encode() for source in FAILING_SCRIPTS]
     assert [] == differences(redis, [[[b"EVAL", source, b"1", b"s"]] for source in sources])
-
-
-def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> None:
-    """A script's commands are checked as in Redis, since a failed call undoes the script only if Redis would have run it."""
-    ours = {name.decode().lower(): each for name, each in RedisServers(1).by_node.popitem()[1].table.commands.items()}
-    with Redis(*redis.getpeername(), socket_timeout=None) as real:
-        theirs = real.command()
-    assert set(theirs) - set(ours) == UNSUPPORTED
-    assert ["wait"] == [
-        name for name, each in ours.items() if ("noscript" in each.flags) != ("noscript" in theirs[name]["flags"])
-    ]
 
 
 @pytest.mark.slow

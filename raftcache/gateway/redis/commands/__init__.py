@@ -19,5 +19,5 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.
 - `fast_paths`: runs common commands as one operation.
 - `arguments`: parses the arguments that several commands read, or both paths of one.
-- `unsupported`: the names of the Redis commands that raftcache lacks.
+- `unsupported`: the Redis commands that raftcache lacks, and why.
 """

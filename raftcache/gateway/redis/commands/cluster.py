@@ -59,10 +59,10 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
 
 
 def _serve_with_topology(client: RedisClient, describe: _Describe, lists_slots: bool) -> object:
-    """Runs CLUSTER SLOTS, SHARDS, NODES or INFO. It asks all nodes which shards they lead, and `describe` builds the
+    """Runs CLUSTER SLOTS or a relative. It asks all nodes which shards they lead, and `describe` builds the
     reply. A cached result would not help, because clients ask just after a node has failed.
 
-    `lists_slots` is set for all but INFO. The reply is then CLUSTERDOWN unless a majority has responded, so that the
+    `lists_slots` is set for SLOTS, SHARDS and NODES. The reply is then CLUSTERDOWN unless a majority has responded, so that the
     client asks another node.
     """
     topology = client.services.topology
@@ -159,6 +159,12 @@ def _my_id(client: RedisClient) -> object:
     return redis_node_id(client.env.gateway.routes.table().this_node).encode()
 
 
+def _my_shard_id(client: RedisClient, members: list[TopologyNode]) -> object:
+    """Builds the reply of CLUSTER MYSHARDID: the id of the master that this node is or follows."""
+    node = client.env.gateway.routes.table().this_node
+    return next(((each.master or each).id for each in members if each.node == node), redis_node_id(node)).encode()
+
+
 def _set_consistency(client: RedisClient, consistency: Consistency) -> object:
     """Runs READONLY or READWRITE, which set whether the client's reads may be stale."""
     client.consistency = consistency
@@ -182,6 +188,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     _topology_command("cluster|shards", _cluster_shards),
     _topology_command("cluster|nodes", _cluster_nodes),
     _topology_command("cluster|info", _cluster_info, lists_slots=False),
+    _topology_command("cluster|myshardid", _my_shard_id, lists_slots=False),
     RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=RequiredRight.USER),
     RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=RequiredRight.USER),
     RedisCommand(

@@ -24,7 +24,7 @@ from raftcache.gateway.redis.execution.pausing import (
     start_pausable,
 )
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import STRINGS, CommandParser, Syntax, Ts, wrong_arity
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRINGS, CommandParser, Syntax, Ts, wrong_arity
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_key, check_lookup_key
@@ -325,17 +325,20 @@ class RedisCommand(Generic[AnyClient]):
 class CommandTable:
     """The Redis commands of one port, by name."""
 
-    def __init__(self) -> None:
+    def __init__(self, unsupported: dict[str, str]) -> None:
+        """`unsupported` has the reason for each command or subcommand of Redis that is absent on purpose."""
+        self._unsupported = unsupported
         self.commands: dict[bytes, RedisCommand[Any]] = {}
         """The commands by their names in upper case, which is how most clients send them."""
 
     def add(self, commands: list[RedisCommand[Any]]) -> None:
-        """Adds commands to the table. A command replaces an earlier one of the same name."""
+        """Adds commands to the table. A command replaces an earlier one of the same name. One with subcommands gets HELP."""
         for command in commands:
             name, _, subcommand = command.name.upper().encode().partition(b"|")
             if subcommand:
                 parent = self.commands.setdefault(name, RedisCommand(name.decode().lower(), "", STRINGS))
                 parent.subcommands[subcommand] = command
+                parent.subcommands.setdefault(b"HELP", _help_command(parent))
             else:
                 self.commands[name] = command
 
@@ -348,18 +351,26 @@ class CommandTable:
         if command is None:
             command = self.commands.get(keyword(arguments[0]))
         if command is None:
-            raise _unknown_command(arguments, at_sentinel_port=b"SENTINEL" in self.commands)
+            raise UnknownCommand(_unknown_command(arguments) + self._hint(text(arguments[0]).lower()))
         count = len(arguments)
         if command.subcommands and count > 1:
             subcommand = command.subcommands.get(keyword(arguments[1]))
-            if subcommand is None and keyword(arguments[1]) == b"HELP":
-                raise CommandError(f"ERR {command.name.upper()} has {b', '.join(sorted(command.subcommands)).decode()}")
             if subcommand is None:
-                raise CommandError(f"ERR unknown subcommand '{text(arguments[1])}'. Try {command.name.upper()} HELP.")
+                name = text(arguments[1])
+                hint = self._hint(f"{command.name}|{name.lower()}")
+                raise CommandError(f"ERR unknown subcommand '{name}'. Try {command.name.upper()} HELP. {hint}".rstrip())
             command = subcommand
         if count != command.arity and not 0 < -command.arity <= count:
             raise wrong_arity(command.name)
         return command
+
+    def _hint(self, name: str) -> str:
+        """Returns what follows Redis' error for the unknown command `name`, which may be nothing."""
+        if name in self._unsupported:
+            return f"(raftcache lacks it: {self._unsupported[name]})"
+        if name == "sentinel" or (b"SENTINEL" in self.commands and "|" not in name):
+            return "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
+        return ""
 
     def run(self, view: SlotView, arguments: list[bytes]) -> object:
         """Runs a command on `view`, and returns its reply. Ordinary Redis errors are returned, not raised.
@@ -410,7 +421,21 @@ def _run_with_pauses(command: RedisCommand[Any], view: SlotView, arguments: list
     return reply
 
 
-def _unknown_command(arguments: list[bytes], *, at_sentinel_port: bool) -> CommandError:
+def _help_command(parent: RedisCommand[Any]) -> RedisCommand[Any]:
+    """Returns the subcommand HELP, which lists the subcommands of `parent`."""
+
+    def lines(caller: object) -> object:
+        return [
+            f"{parent.name.upper()} has these subcommands:",
+            *sorted([name.decode() for name in parent.subcommands]),
+        ]
+
+    return RedisCommand(
+        f"{parent.name}|help", "loading stale", NO_ARGUMENTS, lines, serve=lines, needs=RequiredRight.USER
+    )
+
+
+def _unknown_command(arguments: list[bytes]) -> str:
     """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments. The quote
     ends before an AUTH option, such as MIGRATE's, so that it does not reveal the password.
     """
@@ -420,9 +445,7 @@ def _unknown_command(arguments: list[bytes], *, at_sentinel_port: bool) -> Comma
             break
         shown += b"'%b' " % argument[: 128 - len(shown)]
     rest = shown.decode("utf-8", "surrogateescape")
-    if at_sentinel_port or keyword(arguments[0]) == b"SENTINEL":
-        rest += "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
-    return UnknownCommand(f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}")
+    return f"ERR unknown command '{text(arguments[0])}', with args beginning with: {rest}"
 
 
 @dataclass(slots=True)

@@ -43,7 +43,7 @@ class SentinelPort:
         """For each subscription of a client, by kind and name, whether it covers `SWITCH_MASTER`."""
         self._prune_at = 0
         """The number of subscribers at which those that have disconnected are forgotten."""
-        self.table = CommandTable()
+        self.table = CommandTable({})
         self.table.add(
             [*auth.COMMANDS, *(each for each in clients.COMMANDS + general.COMMANDS if each.name in _SHARED)]
         )

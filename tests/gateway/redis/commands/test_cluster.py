@@ -27,6 +27,7 @@ def test_clients_are_sent_to_the_leader() -> None:
     servers.until(lambda: follower.call("GET a") == b"1")
     assert [b"OK", moved] == follower.pipeline("READWRITE", "GET a")
     assert 2 == follower.call("CLUSTER NODES").count(b"slave " + leader.call("CLUSTER MYID"))
+    assert leader.call("CLUSTER MYID") == leader.call("CLUSTER MYSHARDID") == follower.call("CLUSTER MYSHARDID")
     assert "ERR This instance has cluster support disabled" == servers.connect().call("CLUSTER SLOTS")
 
 

@@ -109,4 +109,4 @@ def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
 
 def test_help_names_the_subcommands() -> None:
     """HELP lists the subcommands, because the error for an unknown subcommand refers to it."""
-    assert "EXISTS, FLUSH, KILL, LOAD" in RedisServers().connect().call("SCRIPT HELP")
+    assert [b"EXISTS", b"FLUSH", b"HELP", b"KILL", b"LOAD"] == RedisServers().connect().call("SCRIPT HELP")[1:]

@@ -10,14 +10,14 @@ from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import (
+    NO_ARGUMENTS,
     OPTIONS,
     STRING,
     ArgumentReader,
     optional,
     parse_integer,
-    wrong_arity,
 )
-from raftcache.gateway.redis.protocol.replies import CommandError, keyword, text
+from raftcache.gateway.redis.protocol.replies import CommandError, text
 
 _HELLO_NOAUTH: Final = (
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> "
@@ -80,14 +80,8 @@ def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
     }
 
 
-def _acl(client: RedisClient, subcommand: bytes, options: ArgumentReader) -> object:
-    """Runs ACL WHOAMI. Raises: `CommandError` for any other subcommand."""
-    if keyword(subcommand) != b"WHOAMI":
-        raise CommandError(
-            "ERR ACL has only WHOAMI here: manage access with `raftcache auth user`, `raftcache auth role` and `raftcache auth token`"
-        )
-    if options.left():
-        raise wrong_arity("acl|whoami")
+def _whoami(client: RedisClient) -> object:
+    """Runs ACL WHOAMI."""
     return client.access.user_name().encode()
 
 
@@ -105,5 +99,5 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "auth", _FLAGS, STRING + optional(bytes), serve=_auth, in_multi="between", needs=RequiredRight.NOTHING
     ),
-    RedisCommand("acl", "loading stale", STRING + OPTIONS, serve=_acl, needs=RequiredRight.USER),
+    RedisCommand("acl|whoami", _FLAGS, NO_ARGUMENTS, serve=_whoami, needs=RequiredRight.USER),
 ]

@@ -20,6 +20,7 @@ from raftcache.gateway.redis.execution.syntax import (
     OPTIONS,
     STRING,
     ArgumentReader,
+    fixed,
     one,
     one_of,
     optional,
@@ -38,6 +39,7 @@ from raftcache.gateway.redis.protocol.replies import (
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.shard.request import Consistency
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
 
@@ -72,8 +74,11 @@ def check_printable(name: bytes, what: str) -> bytes:
     return name
 
 
-def _no_evict(client: RedisClient, on: bool) -> object:
-    """Accepts CLIENT NO-EVICT and ignores it. A client exempt from being disconnected could exhaust the node's memory."""
+def _set_switch(client: RedisClient, on: bool, letter: str) -> object:
+    """Runs CLIENT NO-EVICT or NO-TOUCH, which change only a `letter` in CLIENT LIST. A client exempt from being
+    disconnected could exhaust the node's memory, and a replica does not know whose read it serves.
+    """
+    client.switches = client.switches.replace(letter, "") + letter * on
     return "OK"
 
 
@@ -82,6 +87,7 @@ def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
     flags = "b" if client.is_blocked() else "x" if client.transaction.open else "P" if client.subscriptions else ""
     if tracking is not None:
         flags += "t" + "R" * tracking.is_redirect_broken + "B" * tracking.options.bcast
+    flags += "r" * (client.consistency is Consistency.STALE) + "".join(sorted(client.switches, reverse=True))
     return flags or "N"
 
 
@@ -274,6 +280,7 @@ def _reply(client: RedisClient, mode: bytes) -> object:
 
 
 _NAME: Final = STRING.checked(check_name_length)
+_ON: Final = one_of({b"ON": True, b"OFF": False})
 
 _FLAGS: Final = "noscript loading stale"
 
@@ -284,9 +291,8 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     ),
     RedisCommand("client|setname", _FLAGS, _NAME, serve=_set_name, needs=RequiredRight.USER),
     RedisCommand("client|setinfo", _FLAGS, _NAME + _NAME, serve=_set_info, needs=RequiredRight.USER),
-    RedisCommand(
-        "client|no-evict", _FLAGS, one_of({b"ON": True, b"OFF": False}), serve=_no_evict, needs=RequiredRight.USER
-    ),
+    RedisCommand("client|no-evict", _FLAGS, _ON + fixed(letter="e"), serve=_set_switch, needs=RequiredRight.USER),
+    RedisCommand("client|no-touch", _FLAGS, _ON + fixed(letter="T"), serve=_set_switch, needs=RequiredRight.USER),
     RedisCommand(
         "client|info",
         _FLAGS,

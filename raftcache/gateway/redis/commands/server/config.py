@@ -66,10 +66,8 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
 
 
 def _check_config_set(limits: LimitsSection, pairs: list[bytes]) -> None:
-    """Raises `CommandError` for a name without a value, and `InvalidRequest` for a setting that cannot be changed."""
-    if len(pairs) % 2:
-        raise CommandError(SYNTAX_ERROR)
-    if any(text(name).lower() not in _CHANGEABLE for name in pairs[::2]):
+    """Raises `InvalidRequest` for a setting that cannot be changed."""
+    if not len(pairs) % 2 and any(text(name).lower() not in _CHANGEABLE for name in pairs[::2]):
         raise refusal(f"ERR CONFIG SET changes only {', '.join(_CHANGEABLE)}; see `raftcache config` for the rest")
 
 
@@ -78,6 +76,8 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
 
     Raises: `CommandError` if a value is invalid, or a setting is named twice.
     """
+    if len(pairs) % 2:
+        raise CommandError(SYNTAX_ERROR)
     values: dict[str, str] = {}
     for name, value in zip(pairs[::2], pairs[1::2], strict=True):
         if text(name).lower() in values:

@@ -7,8 +7,26 @@ from typing import Final
 from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING, STRINGS, one, optional
-from raftcache.gateway.redis.protocol.replies import CommandError, WrongArity, keyword
+from raftcache.gateway.redis.execution.syntax import (
+    INTEGER,
+    NO_ARGUMENTS,
+    OPTIONS,
+    STRING,
+    STRINGS,
+    ArgumentReader,
+    one,
+    optional,
+)
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.replies import (
+    SYNTAX_ERROR,
+    CommandError,
+    EncodedReply,
+    WrongArity,
+    encode,
+    keyword,
+    refusal,
+)
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -50,24 +68,40 @@ def _wait(client: RedisClient, replicas: int, timeout_ms: int) -> object:
     return min([len(shard.replica_nodes) // 2 for shard in client.env.gateway.routes.table().shards], default=0)
 
 
-def _command_row(command: RedisCommand[RedisClient]) -> object:
-    """Returns the entry for one command in the reply of COMMAND INFO."""
+def _command_row(command: RedisCommand[RedisClient], protocol: int) -> object:
+    """Returns the entry for one command in the reply of COMMAND INFO. It has no ACL categories, tips or key specs."""
     first, last, step = command.key_positions
-    subcommands = [_command_row(each) for each in command.subcommands.values()]
-    return [command.name.encode(), command.arity, command.flags, first, last, step, [], [], [], subcommands]
+    flags = encode(command.flags, protocol)
+    subcommands = [_command_row(each, protocol) for each in command.subcommands.values()]
+    flag_set = EncodedReply(b"~" + flags[1:] if protocol == 3 else flags)
+    return [command.name.encode(), command.arity, flag_set, first, last, step, [], [], [], subcommands]
+
+
+def _all_commands(client: RedisClient) -> dict[bytes, RedisCommand[RedisClient]]:
+    """Returns the commands and subcommands by their names in lower case."""
+    tops = client.table.commands.values()
+    return {each.name.encode(): each for top in tops for each in [top, *top.subcommands.values()]}
 
 
 def _command_info(client: RedisClient, asked: list[bytes]) -> object:
     """Runs COMMAND or COMMAND INFO, which describe the named commands or else all. An unknown one gets nil."""
-    commands = client.table.commands
-    names = [keyword(name) for name in asked] or list(commands)
-    rows = {name: _command_row(commands[name]) for name in commands.keys() & names}
+    commands = _all_commands(client)
+    names = [keyword(name).lower() for name in asked or client.table.commands]
+    rows = {name: _command_row(commands[name], client.protocol) for name in commands.keys() & names}
     return [rows.get(name) for name in names]
 
 
-def _command_list(client: RedisClient) -> object:
-    """Runs COMMAND LIST, which returns the names of all commands in lower case."""
-    return [name.lower() for name in client.table.commands]
+def _command_list(client: RedisClient, options: ArgumentReader) -> object:
+    """Runs COMMAND LIST, which returns the names of the commands and subcommands."""
+    kind, glob = b"PATTERN", b"*"
+    if options.left() == 3 and options.accept(b"FILTERBY"):
+        kind, glob = keyword(options.take()), keyword(options.take()).lower()
+    options.finish()
+    if kind == b"ACLCAT":
+        raise refusal("ERR raftcache has no ACL categories, because its roles grant rights on keys")
+    if kind not in (b"PATTERN", b"MODULE"):
+        raise CommandError(SYNTAX_ERROR)
+    return list(filter(GlobPattern(glob).matches, _all_commands(client))) if kind == b"PATTERN" else []
 
 
 def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
@@ -132,13 +166,20 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=lambda client: [b"master", 0, []], needs=RequiredRight.USER
     ),
-    RedisCommand("wait", "noscript", INTEGER + one(parse_timeout_ms), serve=_wait, needs=RequiredRight.USER),
+    # No follower has the writes of a script that is still running.
+    RedisCommand(
+        "wait",
+        "",
+        INTEGER + one(parse_timeout_ms),
+        lambda view, replicas, timeout_ms: 0,
+        serve=_wait,
+        needs=RequiredRight.USER,
+    ),
     RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
     RedisCommand(
         "command|count", _FLAGS, NO_ARGUMENTS, serve=lambda client: len(client.table.commands), needs=RequiredRight.USER
     ),
-    RedisCommand("command|list", _FLAGS, NO_ARGUMENTS, serve=_command_list, needs=RequiredRight.USER),
-    RedisCommand("command|docs", _FLAGS, STRINGS.at_least(0), serve=lambda client, names: {}, needs=RequiredRight.USER),
+    RedisCommand("command|list", _FLAGS, OPTIONS, serve=_command_list, needs=RequiredRight.USER),
     RedisCommand("command|getkeys", _FLAGS, STRINGS, serve=_command_keys, needs=RequiredRight.USER),
 ]

@@ -1,4 +1,4 @@
-"""The command INFO, with the field names and the order of Redis 7.0. The order matters, because `redis-cli` takes the
+"""The command INFO, with the field names and the order of Redis. The order matters, because `redis-cli` takes the
 first field whose name contains the one that it looks for.
 
 The numbers of keys, bytes, expiries and evictions come from the shards. Every other field describes this node.
@@ -29,7 +29,7 @@ from raftcache.version import VERSION
 
 REDIS_VERSION: Final = "7.4.0"
 """The Redis version that raftcache reports. It is the lowest with which redis-py allows its client-side cache. The
-tests compare replies with Redis 7.0, and `docs/using/redis/commands.md` lists what is missing of later versions.
+tests compare replies with that version.
 """
 COUNT_TIMEOUT_MS: Final = 500
 """How long INFO waits for the shards' key counts before it replies without them. It is short, because clients send INFO
@@ -122,6 +122,8 @@ class InfoCommand:
                 "maxclients": env.limiter.limits.connections_max,
                 "blocked_clients": sum(each.is_blocked() for each in clients),
                 "tracking_clients": sum(each in client.tracker.clients for each in clients),
+                "pubsub_clients": sum(bool(each.subscriptions) for each in clients),
+                "watching_clients": sum(bool(each.transaction.watched) for each in clients),
             },
             "Memory": self._memory_section(client, counts) if "memory" in wanted else {},
             "Persistence": {

@@ -90,7 +90,7 @@ def test_a_certificate_signs_in_until_a_password_replaces_it(servers: SecuredSer
 def test_no_reply_or_audit_line_repeats_a_password(servers: SecuredServers) -> None:
     """That holds for a password in the wrong place too."""
     wire = servers.signed_in("root")
-    wire.pipeline("AUTH hunter2", "AUTH hunter2 ada", "AUTH a b hunter2", "HELLO 3 AUTH ada my hunter2", "ACL hunter2")
+    wire.pipeline("AUTH hunter2", "AUTH hunter2 ada", "AUTH a b hunter2", "HELLO 3 AUTH ada my hunter2")
     wire.pipeline("MIGRATE h 1 k 0 1 AUTH hunter2", "CONFIG SET requirepass hunter2", "CLIENT LIST", "INFO ALL")
     assert "`raftcache auth user`" in wire.call("ACL SETUSER ada on >hunter2")
     assert "hunter2" not in wire.received.decode() + "".join(servers.auth.audit_lines)
