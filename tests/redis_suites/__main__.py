@@ -18,7 +18,7 @@ from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.redis_ports import kill_leader, port_of, serving_redis
 from tests.redis_suites.packages import BUILD
 from tests.redis_suites.suites import PROGRAMS, SUITES
-from tests.redis_suites.verdicts import OUTCOMES, Result, judged, left_out
+from tests.redis_suites.verdicts import OUTCOMES, Result, excluded, judged
 
 KILL_SECONDS = 10
 REPEATS_MAX = 2
@@ -85,12 +85,12 @@ def run(name: str, port: int) -> list[Result]:
     failure.
     """
     suite = SUITES[name]
-    results = {result.test: judged(result) for result in suite.run(name, port, left_out(name), [])}
+    results = {each.test: judged(name, each) for each in suite.run(name, port, excluded(name, unreliable=True), [])}
     for _ in range(REPEATS_MAX):
         failed = [test for test, result in results.items() if result.outcome == "failed"]
         if not failed:
             break
-        for again in map(judged, suite.run(name, port, {}, failed)):
+        for again in (judged(name, each) for each in suite.run(name, port, {}, failed)):
             if again.outcome == "passed":
                 results[again.test] = replace(results[again.test], outcome="repeated")
             elif again.outcome in ("left out", "offline"):

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.redis_suites.packages import BUILD, PYTHON, TOP, DebianSource, Sdist, unpacked
@@ -19,6 +20,20 @@ PROGRAMS = TOP / "tests" / "redis_suites" / "programs"
 PATH = f"{PYTHON.parent}{os.pathsep}{os.environ['PATH']}"
 """Where a suite finds programs. RQ's tests start `rqworker`."""
 SUITE_SECONDS_MAX = 3600
+_OF_THE_CLIENT = """
+background backoff client cluster cluster_transaction command_metadata command_parser command_policies connect connection
+connection_pool crc credentials cwe_404 data_structure defaults driver_info event exceptions hello_fallback helpers himport
+http_client legacy_responses_arg max_connections_error multiprocessing response_callbacks_cache retry ssl usage_counter utils
+"""
+_OF_OTHER_SERVERS = "bloom himport_integration json search* sentinel* timeseries vsets"
+NOT_COLLECTED = (*_OF_THE_CLIENT.split(), *_OF_OTHER_SERVERS.split(), "cache")
+"""The files of redis-py that test the client itself, need modules, Redis 8 or Sentinel, or are a suite of their own."""
+
+
+def files_for_commands(directory: Path, folder: str) -> list[str]:
+    """Returns all test files in a folder of redis-py but `NOT_COLLECTED`. So those of a later release count too."""
+    names = sorted(path.stem.removeprefix("test_") for path in (directory / folder).glob("test_*.py"))
+    return [f"{folder}/test_{name}.py" for name in names if not any(fnmatchcase(name, each) for each in NOT_COLLECTED)]
 
 
 @dataclass(frozen=True)
@@ -33,6 +48,8 @@ class Suite:
     environment: dict[str, str] = field(default_factory=dict)
     listener: str = "redis"
     """The port that the tests connect to: "redis" or "redis_cluster"."""
+    folder: str = ""
+    """A folder whose `files_for_commands` are added to the command."""
 
     def directory(self) -> Path:
         """Returns the directory that the tests run in, and first fetches their package if necessary."""
@@ -44,10 +61,11 @@ class Suite:
         plan.write_text(json.dumps({"port": port, "left_out": left_out, "only": only, "results": str(results)}))
         results.write_text("")
         env = os.environ | self.environment | {"SUITE_PLAN": str(plan), "PYTHONPATH": str(ADAPTERS), "PATH": PATH}
+        command = [*self.command, *(files_for_commands(self.directory(), self.folder) if self.folder else [])]
         with (
             log.open("a" if only else "w") as output,
             subprocess.Popen(
-                self.command, cwd=self.directory(), env=env, stdout=output, stderr=output, start_new_session=True
+                command, cwd=self.directory(), env=env, stdout=output, stderr=output, start_new_session=True
             ) as process,
         ):
             try:
@@ -67,25 +85,24 @@ def _pytest(*arguments: str) -> tuple[str, ...]:
     return (str(PYTHON), "-m", "pytest", *settings, *arguments)
 
 
-def _redis_py(folder: str, files: str, *options: str, listener: str = "redis") -> Suite:
-    paths = [f"{folder}/test_{name}.py" for name in files.split()]
+def _redis_py(*options: str, folder: str = "", listener: str = "redis") -> Suite:
     others = "onlycluster" if listener == "redis" else "onlynoncluster"
-    modules = "--redis-mod-url=redis://localhost:6379"
-    return Suite(Sdist("redis"), _pytest(*paths, "-m", f"not {others}", modules, *options), listener=listener)
+    command = _pytest("-m", f"not {others}", "--redis-mod-url=redis://localhost:6379", *options)
+    return Suite(Sdist("redis"), command, folder=folder, listener=listener)
 
+
+_CLUSTER = "--redis-cluster-nodes=3"
 
 SUITES = {
-    "redis-py": _redis_py("tests", "commands encoding lock pipeline pubsub scripting"),
+    "redis-py": _redis_py(folder="tests"),
     # Each of these tests exists twice: with a pool, and with a single connection.
-    "redis-py-asyncio": _redis_py(
-        "tests/test_asyncio", "commands encoding lock pipeline scripting", "--protocol=2", "-k", "not [single"
-    ),
+    "redis-py-asyncio": _redis_py("--protocol=2", "-k", "not [single", folder="tests/test_asyncio"),
     "redis-py-cluster": _redis_py(
-        "tests", "commands lock scripting", "--redis-cluster-nodes=3", listener="redis_cluster"
+        _CLUSTER, "tests/test_cluster.py::TestClusterRedisCommands", folder="tests", listener="redis_cluster"
     ),
-    "redis-py-cache": _redis_py("tests", "cache", "--protocol=3", "-k", "TestCache and not ReverseIndex"),
+    "redis-py-cache": _redis_py("tests/test_cache.py", "--protocol=3", "-k", "TestCache and not ReverseIndex"),
     "redis-py-cluster-cache": _redis_py(
-        "tests", "cache", "--protocol=3", "--redis-cluster-nodes=3", "-k", "TestClusterCache", listener="redis_cluster"
+        "tests/test_cache.py", "--protocol=3", _CLUSTER, "-k", "TestClusterCache", listener="redis_cluster"
     ),
     "django": Suite(
         Sdist("django"), _pytest("-p", "for_django", "tests/cache/tests.py::RedisCacheTests"), ("tests/cache",)
