@@ -165,7 +165,8 @@ class FieldMap:
         """Returns whether this map keeps its order of insertion with `length` fields, and these fields and values."""
         value_type = self.collection.value_type
         return (
-            value_type is not ValueType.ZSET
+            value_type in (ValueType.HASH, ValueType.SET)
+            and self._tree is self.collection.trees[0]
             and length <= SMALL_LENGTH_MAX[value_type]
             and max(map(len, strings)) <= SMALL_ELEMENT_BYTES_MAX
         )

@@ -367,7 +367,7 @@ class CommandTable:
     def _hint(self, name: str) -> str:
         """Returns what follows Redis' error for the unknown command `name`, which may be nothing."""
         if name in self._unsupported:
-            return f"(raftcache lacks it: {self._unsupported[name]})"
+            return f"(not supported: {self._unsupported[name]})"
         if name == "sentinel" or (b"SENTINEL" in self.commands and "|" not in name):
             return "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
         return ""

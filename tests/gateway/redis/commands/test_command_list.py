@@ -48,7 +48,7 @@ def test_an_absent_command_is_answered_with_its_reason() -> None:
     for name, reason in UNSUPPORTED.items():
         reply = wire.call(name.replace("|", " "))
         assert reply.startswith(f"ERR unknown {'sub' * ('|' in name)}command '{name.split('|')[-1]}'")
-        assert reply.endswith(f" (raftcache lacks it: {reason})")
+        assert reply.endswith(f" (not supported: {reason})")
 
 
 def test_commands_are_listed_and_described_by_name() -> None:
