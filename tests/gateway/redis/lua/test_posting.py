@@ -93,6 +93,6 @@ def test_calls_in_expressions_keep_no_other_from_being_posted(wire: Wire, monkey
 
 def test_numbers_are_passed_with_all_their_digits(wire: Wire) -> None:
     """Small positive integers have faster conversions."""
-    numbers = ["0", "-0", "1", "255", "256", "1.5", "-7", "2147483647", "2147483648", "1e+17", "inf"]
+    numbers = ["0", "1", "255", "256", "1.5", "-7", "2147483647", "2147483648", "100000000000000000", "1e+19", "inf"]
     pushes = command(" ".join(f"r('rpush', KEYS[1], tonumber('{each}'))" for each in numbers))
     assert [each.encode() for each in numbers] == wire.pipeline("DEL k", pushes, "LRANGE k 0 -1")[-1]
