@@ -194,6 +194,7 @@ TEMPLATES = {
     "copy": "key {t}other [REPLACE]...",
     "memory|usage": "key [SAMPLES 0]...",
     "object|encoding": "key",
+    "object|refcount": "key",
     "select": "0",
     "flushdb": "SYNC",
     "flushall": "SYNC",
@@ -217,7 +218,7 @@ TEMPLATES = {
     "script|kill": "",
     "hello": "2 [SETNAME channel]...",
     "auth": "value value",
-    "acl": "WHOAMI",
+    "acl|whoami": "",
     "ping": "value",
     "echo": "value",
     "quit": "[word]...",
@@ -227,6 +228,7 @@ TEMPLATES = {
     "client|setname": "channel",
     "client|setinfo": "LIB-NAME channel",
     "client|no-evict": "ON",
+    "client|no-touch": "ON",
     "client|info": "",
     "client|list": "ID [number]...",
     "client|kill": "[ADDR word]...",
@@ -251,8 +253,7 @@ TEMPLATES = {
     "command": "",
     "command|info": "[CLUSTER]...",
     "command|count": "",
-    "command|list": "",
-    "command|docs": "[word]...",
+    "command|list": "FILTERBY PATTERN pattern",
     "command|getkeys": "MGET [key]...",
     "subscribe": "[channel]...",
     "unsubscribe": "[channel]...",
@@ -272,6 +273,7 @@ TEMPLATES = {
     "cluster|nodes": "",
     "cluster|info": "",
     "cluster|myid": "",
+    "cluster|myshardid": "",
     "cluster|keyslot": "value",
     "cluster|countkeysinslot": "15891",
     "cluster|getkeysinslot": "15891 1000000",
@@ -514,7 +516,7 @@ def argument_of(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
         case "number":
             return b"%d" % number
         case "float":
-            return b"9" * 2000 + b"e999"
+            return b"9" * 2000 + b"e-1700"
         case "script":
             return _SCRIPT.ljust(sizes.call_bytes // 2)
         case "sha":

@@ -1,10 +1,5 @@
-"""The commands on string values: GET, SET, MGET, INCR, APPEND and their relatives.
+"""The commands on string values: GET, SET, MGET, INCR, APPEND and their relatives."""
 
-Caveat: INCRBYFLOAT adds decimal numbers, whereas Redis adds the platform's `long double`. So its last digits lack
-Redis' rounding noise.
-"""
-
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -189,6 +184,8 @@ def _join_values(replies: list[bytes]) -> bytes:
 
 def _mset(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSET on keys of one slot. Each key gets the default TTL."""
+    if len(pairs) % 2:
+        raise wrong_arity("mset")
     for at in range(0, len(pairs), 2):
         view.put(pairs[at], pairs[at + 1], DEFAULT_EXPIRY)
     return "OK"
@@ -196,6 +193,8 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
     """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
+    if len(pairs) % 2:
+        raise wrong_arity("msetnx")
     if any(view.find(key) is not None for key in paced(pairs[::2])):
         return 0
     _mset(view, pairs)
@@ -295,18 +294,10 @@ def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
     return string.length()
 
 
-def _pairs_check(name: str) -> Callable[[LimitsSection, list[bytes]], None]:
-    """Returns a function that validates the key-value pairs of the command `name`: each key must have a value, and no
-    value may exceed the limit.
-    """
-
-    def check(limits: LimitsSection, pairs: list[bytes]) -> None:
-        if len(pairs) % 2:
-            raise wrong_arity(name)
-        for value in paced(pairs[1::2]):
-            check_value(value, limits)
-
-    return check
+def _check_pairs(limits: LimitsSection, pairs: list[bytes]) -> None:
+    """Raises `InvalidRequest` if a value of MSET or MSETNX exceeds the limit."""
+    for value in paced(pairs[1::2]):
+        check_value(value, limits)
 
 
 def _check_setrange(limits: LimitsSection, key: bytes, offset: int, part: bytes) -> None:
@@ -352,18 +343,18 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "write denyoom",
         KEYS_WITH_VALUES,
         _mset,
-        check=_pairs_check("mset"),
+        check=_check_pairs,
         multi_slot=MultiSlotRule(b"SET", lambda _: OK),
         access="w",
     ),
-    RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_pairs_check("msetnx")),
+    RedisCommand("msetnx", "write denyoom", KEYS_WITH_VALUES, _msetnx, check=_check_pairs),
     RedisCommand(
         "msetex",
         "write denyoom movablekeys",
         OPTIONS.at_least(3),
         _msetex,
         find_keys=lambda reader: _valid_pairs(reader)[::2],
-        check=lambda limits, reader: _pairs_check("msetex")(limits, _valid_pairs(reader)),
+        check=lambda limits, reader: _check_pairs(limits, _valid_pairs(reader)),
         needs=RequiredRight.KEYS,
     ),
     RedisCommand("incr", _ADDS, KEY + fixed(delta=1), _incr, fast_path=fast_paths.INCR),
