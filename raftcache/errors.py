@@ -434,6 +434,12 @@ class RedisRefusal(InvalidRequest):
     case = "REDIS_REFUSAL"
 
 
+class ScriptKilled(RedisRefusal):
+    """SCRIPT KILL has stopped a script. `metadata["position"]` says which of the request's commands that was."""
+
+    case = "SCRIPT_KILLED"
+
+
 class DatabaseKindChanged(Unavailable):
     """A Redis request was made for a pinned database and finds a sharded one, or the reverse."""
 

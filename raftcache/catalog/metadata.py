@@ -26,6 +26,7 @@ from msgspec import Struct, convert, structs
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
+from raftcache.catalog.libraries import Library
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_groups, shards_to_cover, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
@@ -162,6 +163,8 @@ class ClusterMetadata:
     auth: AuthTable = field(default_factory=AuthTable)
     """The users, roles and tokens, and whether access control is on. It holds hashes of secrets: never show it whole."""
     backup_status: BackupStatus = field(default_factory=BackupStatus)
+    libraries: dict[str, Library] = field(default_factory=dict)
+    """The libraries of Lua functions, by `Library.key`."""
 
     @property
     def restore_job(self) -> Job | None:
@@ -246,6 +249,14 @@ class ClusterMetadata:
         """Returns the metadata with this list of namespaces, or `self` if it has that list."""
         return self if listed is self.namespaces else replace(self, namespaces=listed)
 
+    def with_libraries(self, libraries: dict[str, Library]) -> "ClusterMetadata":
+        """Returns the metadata with these libraries, or `self` if it has them. A change gives the list of namespaces a
+        new epoch, which tells a shard that a node with an older list must run no function.
+        """
+        if libraries == self.libraries:
+            return self
+        return replace(self, libraries=libraries, namespaces=replace(self.namespaces, epoch=self.namespaces.epoch + 1))
+
     def owners(self) -> dict[ShardId, SlotRanges]:
         """Returns the slot ranges of each shard that owns slots, by its id."""
         return {number: shard.ranges for number, shard in self.shards.items() if shard.ranges}
@@ -274,6 +285,7 @@ class ClusterMetadata:
             namespaces=StoredNamespaces.from_list(self.namespaces) if self.namespaces.epoch else None,
             auth=self.auth,
             backup_status=self.backup_status,
+            libraries=tuple([self.libraries[key] for key in sorted(self.libraries)]),
         )
         return _DOCUMENT.encode(document)
 
@@ -304,6 +316,7 @@ class ClusterMetadata:
             jobs={job.id: job for job in document.jobs},
             auth=document.auth,
             backup_status=document.backup_status,
+            libraries={library.key: library for library in document.libraries},
         )
 
 
@@ -330,6 +343,7 @@ class _Document(_Header):
     """The list of namespaces, or None if it has not changed since the cluster was created."""
     auth: AuthTable
     backup_status: BackupStatus = BackupStatus()
+    libraries: tuple[Library, ...] = ()
 
 
 # --- Changes of the document ---------------------------------------------------------------------------------------

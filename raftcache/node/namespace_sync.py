@@ -58,6 +58,7 @@ class _AdoptionWait:
     done: OnAdopted
     awaited_nodes: set[NodeId]
     """The nodes that have yet to confirm that they have the list. A node that fails to respond is removed."""
+    by_leaders: bool
     in_flight: set[NodeId] = field(default_factory=set)
     confirmed: AdoptingShards = field(default_factory=dict)
 
@@ -85,7 +86,7 @@ class NamespaceSync:
         self._behind_since_ns: dict[Replica, int] = {}
         """The leaders on this node whose shard has an outdated list, each with the time at which that was noticed."""
         self._proposing: set[Replica] = set()
-        self._unanswered: list[tuple[int, Callable[[AdoptingShards | None], None]]] = []
+        self._unanswered: list[tuple[int, bool, Callable[[AdoptingShards | None], None]]] = []
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
 
@@ -130,7 +131,7 @@ class NamespaceSync:
                 self._proposing.add(replica)
                 operation = SetNamespaces(_next_allocation(listed, machine))
                 self._proposals.propose(replica.shard, operation, partial(self._on_proposed, replica))
-        if not self._behind_since_ns and all(epoch <= listed.epoch for epoch, _ in self._unanswered):
+        if not self._behind_since_ns and all(epoch <= listed.epoch for epoch, _, _ in self._unanswered):
             self._respond()
 
     def _on_proposed(self, replica: Replica, outcome: object) -> None:
@@ -139,11 +140,14 @@ class NamespaceSync:
         if isinstance(outcome, InternalResult) and not self._proposing:
             self._update_leaders([])
 
-    def on_request(self, sender: NodeId, epoch: int, respond: Callable[[AdoptingShards | None], None]) -> None:
-        """Serves `ADOPT_NAMESPACES`, which asks which shards here have the list of `epoch`. It responds once all shards
+    def on_request(
+        self, sender: NodeId, request: tuple[int, bool], respond: Callable[[AdoptingShards | None], None]
+    ) -> None:
+        """Serves `ADOPT_NAMESPACES`, which asks which shards here have the list of an epoch. It responds once all shards
         that this node leads have it, or else at the next tick.
         """
-        self._unanswered.append((epoch, respond))
+        epoch, by_leaders = request
+        self._unanswered.append((epoch, by_leaders, respond))
         if self._registry.metadata.namespaces.epoch < epoch:
             self._metadata.pull_from(sender)
         else:
@@ -153,11 +157,12 @@ class NamespaceSync:
         """Answers each waiting `ADOPT_NAMESPACES` request with the shards whose local replicas have applied its list."""
         unanswered, self._unanswered = self._unanswered, []
         listed = self._registry.metadata.namespaces
-        for epoch, respond in unanswered:
+        for epoch, by_leaders, respond in unanswered:
+            replicas = [each for each in self._registry.replicas.values() if each.is_leader or not by_leaders]
             suspended = sorted([number for number, _ in listed.suspensions()])
             shards = {
                 machine.shard: _suspended_parts(machine, suspended)
-                for machine in map(self._serving_state, self._registry.replicas.values())
+                for machine in map(self._serving_state, replicas)
                 if machine is not None and machine.namespaces.allocation.epoch >= epoch
             }
             respond(shards if listed.epoch >= epoch else None)
@@ -185,15 +190,23 @@ class NamespaceSync:
         return {self._registry.owner(pinned_slot(number))} if is_pinned(number) else set(self._registry.owners)
 
     def await_adoption(
-        self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_nodes: bool = False
+        self,
+        epoch: int,
+        numbers: list[int],
+        deadline_ns: int,
+        done: OnAdopted,
+        *,
+        by_nodes: bool = False,
+        by_leaders: bool = False,
     ) -> None:
         """Calls `done` once the shards of the namespaces `numbers` have adopted the list of `epoch`, or a later list.
 
-        With `by_nodes`, every node that responds must have the list too. `done` gets the state of the suspended
+        With `by_nodes`, every node that responds must have the list too. With `by_leaders`, only the word of a shard's
+        leader counts, which may apply an entry later than its followers. `done` gets the state of the suspended
         namespaces in those shards, or `Unavailable` at the deadline.
         """
         nodes = set(self._registry.metadata.nodes if by_nodes else ())
-        wait = _AdoptionWait(epoch, numbers, deadline_ns, done, nodes)
+        wait = _AdoptionWait(epoch, numbers, deadline_ns, done, nodes, by_leaders)
         self._waits.append(wait)
         self._ask_nodes(wait)
 
@@ -201,7 +214,9 @@ class NamespaceSync:
         """Asks every node which shards have applied the list that `wait` is waiting for."""
         for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
             wait.in_flight.add(node)
-            self._env.rpc.call(node, ADOPT_NAMESPACES, wait.epoch, partial(self._on_response, wait, node))
+            self._env.rpc.call(
+                node, ADOPT_NAMESPACES, (wait.epoch, wait.by_leaders), partial(self._on_response, wait, node)
+            )
         self._maybe_finish(wait)
 
     def _on_response(self, wait: _AdoptionWait, node: NodeId, response: AdoptingShards | RaftCacheError | None) -> None:

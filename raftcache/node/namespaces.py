@@ -35,20 +35,30 @@ class NamespaceUpdater:
         """Applies `change` to the list, then calls `done` with None or the error. This node's list is refreshed too;
         the shards learn of the change later. No change is made while a backup is being restored.
         """
+        self.update_metadata(lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done)
+
+    def update_metadata(
+        self, change: Callable[[ClusterMetadata], ClusterMetadata], done: Callable[[RaftCacheError | None], None]
+    ) -> None:
+        """Is `update` for a change that concerns more of the cluster metadata than the list."""
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
-            changed = change(metadata.namespaces)
-            if changed is not metadata.namespaces and metadata.restoring:
+            changed = change(metadata)
+            if changed is not metadata and metadata.restoring:
                 # The restore creates the namespaces, each of the kind and in the slot that it has in the backup.
                 raise Unavailable(RESTORING_MESSAGE)
-            return metadata.with_namespaces(changed)
+            return changed
 
         self._node.require_engine().replicated_metadata.update(
             transform, lambda outcome: done(outcome if isinstance(outcome, RaftCacheError) else None)
         )
 
-    def await_adoption(self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted) -> None:
+    def await_adoption(
+        self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_leaders: bool
+    ) -> None:
         """Calls `done` once the shards of the namespaces `numbers` have the namespace list of `epoch` or later; see
         `NamespaceSync.await_adoption`.
         """
-        self._node.require_engine().namespace_sync.await_adoption(epoch, numbers, deadline_ns, done)
+        self._node.require_engine().namespace_sync.await_adoption(
+            epoch, numbers, deadline_ns, done, by_leaders=by_leaders
+        )

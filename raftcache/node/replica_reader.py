@@ -11,6 +11,7 @@ client learns of the result, the caller must do one of these:
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import (
     CollectionChanged,
     Corruption,
@@ -37,6 +38,8 @@ from raftcache.statemachine.operations import (
     ListKeys,
     ListKeysResult,
     Operation,
+    PickKey,
+    PickKeyResult,
     Result,
     Scan,
     ScanResult,
@@ -111,6 +114,7 @@ class ReplicaReader:
         check. It is reset to None when the shard has applied anything.
         """
         self._work_before_read = 0
+        self._metadata: ClusterMetadata | None = None
         self.random = engine.random
 
     def check_replica(self) -> None:
@@ -133,6 +137,20 @@ class ReplicaReader:
         if not self._time_of_day_ms:
             raise Unavailable(f"only the leader of shard {self._replica.shard} knows the time of day")
         return self._time_of_day_ms
+
+    def metadata(self, namespaces_epoch: int) -> ClusterMetadata:
+        """Returns the cluster metadata as of the first call of this method.
+
+        Raises: `Unavailable` if its list of namespaces is older than the shard's, or than `namespaces_epoch`.
+        """
+        metadata = self._metadata
+        if metadata is None:
+            metadata = self._engine.metadata
+            namespaces_epoch = max(namespaces_epoch, self._machine.namespaces.allocation.epoch)
+        if metadata.namespaces.epoch < namespaces_epoch:
+            raise Unavailable(f"node {self._engine.registry.node} has yet to get the newest cluster metadata")
+        self._metadata = metadata
+        return metadata
 
     def get(self, key: bytes, namespace: int, slot: Slot) -> KeyEntry | None:
         """Returns the entry of a key of any type, or None if it is absent or due to expire. It counts for eviction."""
@@ -245,6 +263,12 @@ class ReplicaReader:
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
         self._note_read()
         return result, self._machine.table.work_bytes - self._work_before_read
+
+    def pick_key(self, operation: PickKey) -> bytes:
+        """Returns `PickKeyResult.stored_key`. Raises: `NamespaceNotFound`."""
+        result = self._read(operation, SHARD_WIDE, 0)
+        assert isinstance(result, PickKeyResult), f"a pick returned {type(result).__name__}"
+        return result.stored_key
 
     def key_set_tag(self, namespace: int) -> bytes:
         """Returns a tag that changes whenever a key is created in a pinned namespace or removed from it.

@@ -41,7 +41,7 @@ from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
-from raftcache.gateway.redis.commands import scripts
+from raftcache.gateway.redis.commands.scripting import bridge
 from raftcache.gateway.redis.commands.transactions import _RunningExec
 from raftcache.gateway.redis.dispatch import local_reads
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
@@ -1246,7 +1246,7 @@ def publishers_forgotten(patch: Patches) -> None:
 
 @_bug("a script goes on after a call whose reply it does not use has failed", "MongoDB: unacknowledged writes", "tests")
 def posted_error_ignored(patch: Patches) -> None:
-    patch.set(scripts, "is_error", lambda reply: False)
+    patch.set(bridge, "is_error", lambda reply: False)
 
 
 @_bug("a leader runs the rest of a call whose script it has lost", "Redis: NOSCRIPT inside MULTI", "tests")

@@ -31,7 +31,10 @@ from raftcache.gateway.redis.commands.collections.geo import positions, search
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
 from raftcache.gateway.redis.commands.collections.streams import info as stream_info
-from raftcache.gateway.redis.commands.scripts import ScriptCommands
+from raftcache.gateway.redis.commands.scripting.bridge import ScriptContext
+from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
+from raftcache.gateway.redis.commands.scripting.running import RunningScripts
+from raftcache.gateway.redis.commands.scripting.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
 from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
@@ -113,9 +116,7 @@ class RedisServer:
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *ScriptCommands(
-                env, self.dispatcher.transfer.scripts, self._interpreter, self._speculator, self.table
-            ).commands(),
+            *self._scripting_commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
             *config.COMMANDS,
@@ -134,6 +135,16 @@ class RedisServer:
         self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)
         env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
+
+    def _scripting_commands(self) -> list[RedisCommand[RedisClient]]:
+        env, interpreter, cache = self.env, self._interpreter, self.dispatcher.transfer.scripts
+        running = RunningScripts(env, interpreter)
+        context = ScriptContext(self.table, lambda: self._detached_client(Login("")))
+        return [
+            *ScriptCommands(env, cache, interpreter, self._speculator, context).commands(),
+            *FunctionCommands(interpreter, running).commands(),
+            *running.commands(),
+        ]
 
     def connect(self, listener: ClientListener) -> RedisConnection:
         """Creates a connection of the standalone port."""
@@ -159,11 +170,14 @@ class RedisServer:
 
         Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
-        socket = NoSocket(login, self.env.limiter.shares_of(login.permissions))
-        client = RedisClient(self.services, self.dispatcher, self.table, socket, 0, self._blocked.start)
+        client = self._detached_client(login)
         client.check_load()
         client.namespace = namespace
         return await run_detached(client, commands)
+
+    def _detached_client(self, login: Login) -> RedisClient:
+        socket = NoSocket(login, self.env.limiter.shares_of(login.permissions))
+        return RedisClient(self.services, self.dispatcher, self.table, socket, 0, self._blocked.start)
 
     def _new_client(self, connection: ClientSocket) -> RedisClient:
         """Creates the state of a newly connected Redis client, with the next client id."""

@@ -262,10 +262,10 @@ class SuspendedPart(Struct):
 
 AdoptingShards = dict[ShardId, list[SuspendedPart]]
 
-ADOPT_NAMESPACES: Final = Rpc(110, int, AdoptingShards | None, timeout_ms=1000)
+ADOPT_NAMESPACES: Final = Rpc(110, tuple[int, bool], AdoptingShards | None, timeout_ms=1000)
 """Makes the receiver fetch the namespace list of the given epoch from the sender, and propose it to the shards that it
 leads. Returns the shards whose replicas on the receiver have applied the list, or None if the receiver has not fetched
-it yet.
+it yet. The request is `(epoch, whether only leaders count)`.
 """
 
 # --- Watches ----------------------------------------------------------------------------------------------------------

@@ -216,6 +216,16 @@ TEMPLATES = {
     "script|exists": "[word]...",
     "script|flush": "SYNC",
     "script|kill": "",
+    "fcall": "f count [key]...",
+    "fcall_ro": "f count [key]...",
+    "function|load": "REPLACE library",
+    "function|restore": "value REPLACE",
+    "function|delete": "value",
+    "function|flush": "SYNC",
+    "function|list": "WITHCODE LIBRARYNAME pattern",
+    "function|dump": "",
+    "function|stats": "",
+    "function|kill": "",
     "hello": "2 [SETNAME channel]...",
     "auth": "value value",
     "acl|whoami": "",
@@ -288,6 +298,10 @@ END = b"the end of the load"
 
 _CLUSTER_PORT = ("cluster|", "readonly", "readwrite", "asking")
 _TIMEOUT_LAST = ("blpop", "brpop", "bzpopmin", "bzpopmax")
+_LIBRARY = b"""#!lua name=costly
+local function read(keys) return redis.call('mget', unpack(keys, 1, math.min(#keys, 7990))) end
+for i = 1, 100 do redis.register_function{function_name=i == 1 and 'f' or 'f' .. i, callback=read, flags={'no-writes'}} end
+"""
 _SCRIPT = b"return redis.call('mget', unpack(KEYS, 1, math.min(#KEYS, 7990)))"
 _LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) end return last"
 
@@ -366,6 +380,7 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     def load(title: str, commands: list[Command]) -> Load:
         value = bytes(sizes.value_bytes)
         before = [[b"MSET", sizes.large_key, value, b"{t}", value], [b"SCRIPT", b"LOAD", _SCRIPT]]
+        before += [[b"FUNCTION", b"LOAD", b"REPLACE", _LIBRARY]] if name.startswith(("fcall", "function")) else []
         return Load(f"{name}: {title}", commands, before, cluster_port=name.startswith(_CLUSTER_PORT))
 
     one = command_of(name, sizes, "largest", 0)
@@ -519,6 +534,8 @@ def argument_of(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
             return b"9" * 2000 + b"e-1700"
         case "script":
             return _SCRIPT.ljust(sizes.call_bytes // 2)
+        case "library":
+            return _LIBRARY.ljust(sizes.value_bytes // 2 if largest else 0)
         case "sha":
             return hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest().encode()
     return word.encode()

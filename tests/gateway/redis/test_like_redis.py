@@ -74,7 +74,7 @@ EVAL_RO "redis.call('set','s',1)" 1 s;EVAL_RO "redis.call('publish','s',1)" 1 s
 FLUSHDB a b;FLUSHALL x;AUTH a b c;SCRIPT FLUSH a b;TIME x;INFO nosuch
 EVALSHA abc x;EVALSHA NAME x;EVALSHA NAME 3;EVALSHA NAME 0;NOSUCH NAME NAME NAME NAME x
 """.strip().splitlines()
-# `\N` stands for a line break. `error({})` is left out: it crashes Redis 7.0.15.
+# `\N` stands for a line break. An error with a line break is left out, because Redis sends that unescaped.
 FAILING_SCRIPTS = r"""
 redis.call('nosuch')
 redis.call('get')
@@ -95,7 +95,19 @@ local function f()\N return redis.call('incr', 's')\Nend\Nf()
 error()
 error(1)
 error('x', 0)
-error('a\r\nb')
+error({})
+xpcall(type)
+pairs()
+pairs(1)
+load('x')
+unpack()
+redis.acl_check_cmd()
+redis.acl_check_cmd('nosuch')
+redis.call('select', 99)
+redis.call('cluster', 'info')
+redis.call('function', 'list')
+redis.call('fcall', 'f', 0)
+os.time()
 assert(false)
 assert(nil, 'mine')
 return redis.error_reply('')
@@ -166,6 +178,7 @@ return (\N\N
 \N\Nreturn unpack(1)
 \N\Nreturn {pcall(function() return cjson.decode('x') end)}
 return #{unpack({}, 1, 7997)}
+return #{unpack({}, 1, 7998)}
 local function f() return redis.call('incr', 's') end\Nreturn f()
 return {loadstring('(', 'n')}
 """.strip().splitlines()

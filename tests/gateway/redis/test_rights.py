@@ -125,10 +125,13 @@ MATRIX: list[tuple[set[str], str]] = [
     (READERS | {"neighbour"}, "SUBSCRIBE __keyevent@0__:set"),
     (ALL | {"database-admin"}, "FLUSHDB; SWAPDB 0 0"),
     (ALL, "SWAPDB 0 1; SWAPDB 1 0"),
-    (ALL, "FLUSHALL; EVAL 'return 1' 1 K; EVALSHA SHA 1 K"),
-    (ALL | {"reading-scripter"}, "EVAL_RO 'return 1' 1 K; EVALSHA_RO SHA 1 K"),
+    (ALL, "FLUSHALL; EVAL 'return 1' 1 K; EVALSHA SHA 1 K; FCALL f 1 K"),
+    (ALL | {"reading-scripter"}, "EVAL_RO 'return 1' 1 K; EVALSHA_RO SHA 1 K; FCALL_RO f 1 K"),
     (ALL | {"reading-scripter", "neighbour"}, "EVAL 'return 1' 0; EVALSHA unknown 0"),
     (SCRIPTERS, "SCRIPT LOAD 'return 1'; SCRIPT EXISTS a; SCRIPT KILL; SCRIPT FLUSH"),
+    (SCRIPTERS, "FUNCTION LOAD a; FUNCTION RESTORE a; FUNCTION DELETE a; FUNCTION FLUSH"),
+    (SCRIPTERS, "FUNCTION LIST; FUNCTION DUMP; FUNCTION STATS; FUNCTION KILL"),
+    (set(KINDS), "FUNCTION HELP"),
     (ALL | {"owner", "subscriber", "reading-scripter", "readonly"}, "SUBSCRIBE m:c; PSUBSCRIBE m:*; SSUBSCRIBE m:c"),
     (ALL | {"readonly"}, "PSUBSCRIBE m*; PSUBSCRIBE *; PSUBSCRIBE m[:]*; SUBSCRIBE m:c o:c"),
     (ALL | {"owner", "publisher"}, "PUBLISH m:c a; SPUBLISH m:c a"),
@@ -217,7 +220,9 @@ def test_a_script_needs_the_rights_of_each_command_that_it_calls(servers: Secure
                 reply = wire.call([b"EVAL", source, b"1", b"own{t}", *command])
                 # Each of these users may read `own`, and so may list keys.
                 refused = kind not in allowed and not table.find(command).lists_keys
-                assert refused == ("The user executing the script can't" in str(reply)), (kind, command)
+                may_call = wire.call([b"EVAL", b"return redis.acl_check_cmd(unpack(ARGV))", b"0", *command])
+                assert refused == (may_call is None), (kind, command)
+                assert refused == ("ACL failure in script" in str(reply)), (kind, command)
 
 
 def test_each_key_of_a_command_is_checked_for_what_is_done_to_it(servers: SecuredServers) -> None:

@@ -13,8 +13,8 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `scan`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE.
 - `transactions`: MULTI, EXEC and WATCH.
-- `key_listing`: KEYS, SCAN and DBSIZE as a part of a script or transaction.
-- `scripts`: EVAL, EVALSHA and SCRIPT.
+- `key_listing`: KEYS, SCAN, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction.
+- `scripting`: EVAL, FCALL, SCRIPT and FUNCTION.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
 - `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.

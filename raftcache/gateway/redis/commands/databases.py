@@ -11,11 +11,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import ShardOperations, result_as
 from raftcache.gateway.redis.commands.arguments import checked_database, parse_int32
-from raftcache.gateway.redis.commands.key_listing import run_dbsize
+from raftcache.gateway.redis.commands.key_listing import delete_all_keys, run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
@@ -26,8 +27,9 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     shards_served,
 )
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed
-from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.protocol.replies import CommandError, refusal
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, namespace_of_database
 from raftcache.shard.request import Reply
 from raftcache.shard.rpc.messages import SuspendedPart
@@ -40,6 +42,9 @@ class DatabaseChange:
     """One change of Redis databases in progress, such as a flush or a new quota. It changes their namespaces in the
     cluster metadata, and then waits until their shards have adopted the new list of namespaces.
     """
+
+    awaits_leaders = False
+    """See `by_leaders` in `NamespaceSync.await_adoption`."""
 
     def __init__(
         self,
@@ -72,19 +77,23 @@ class DatabaseChange:
     def attempt(self) -> None:
         """Starts or retries the change in the catalog."""
         try:
-            self._catalog.update(self._apply, self._on_updated)
+            self._catalog.update_metadata(self._apply, self._on_updated)
         except RaftCacheError as error:
             self._on_updated(error)
 
-    def _apply(self, listed: NamespaceList) -> NamespaceList:
-        """Returns `listed` with the change applied, unless the client no longer waits for that."""
+    def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
+        """Returns `metadata` with the change applied, or `metadata` itself if nothing changes."""
+        return metadata.with_namespaces(self._change(metadata.namespaces))
+
+    def _apply(self, metadata: ClusterMetadata) -> ClusterMetadata:
+        """Is `changed`, unless the client no longer waits for that."""
         if self._client.has_given_up():
             self._on_timeout()
         if self._replied:
-            return listed
-        changed = self._change(listed)
-        self._begun, self._epoch = self._begun or changed is not listed, changed.epoch
-        for each in (listed, changed):
+            return metadata
+        changed = self.changed(metadata)
+        self._begun, self._epoch = self._begun or changed is not metadata, changed.namespaces.epoch
+        for each in (metadata.namespaces, changed.namespaces):
             self._numbers.update([each.by_name[name].number for name in self._names if name in each.by_name])
         return changed
 
@@ -93,7 +102,13 @@ class DatabaseChange:
         self._obstacle = "" if error is None else error.message
         if error is None:
             try:
-                self._catalog.await_adoption(self._epoch, sorted(self._numbers), self._deadline_ns, self._on_adopted)
+                self._catalog.await_adoption(
+                    self._epoch,
+                    sorted(self._numbers),
+                    self._deadline_ns,
+                    self._on_adopted,
+                    by_leaders=self.awaits_leaders,
+                )
             except Unavailable as removed:
                 self._fail(removed)
         elif not is_transient(error):
@@ -116,8 +131,8 @@ class DatabaseChange:
 
     def _reply(self, reply: object) -> None:
         if not self._replied:
-            self._replied = True
-            self._done(reply)
+            self._replied, done, self._done = True, self._done, lambda _: None
+            done(reply)
 
 
 class _DatabaseSwap(DatabaseChange):
@@ -194,9 +209,19 @@ class _DatabaseSwap(DatabaseChange):
 
 def _select(client: RedisClient, index: bytes) -> object:
     """Runs SELECT, which switches the client to another numbered database. It creates nothing, and needs no right."""
-    client.database = _database_to_select(client, index)
+    client.database = _database_to_select(client.mode, index)
     client.namespace = namespace_of_database(client.database)
     return "OK"
+
+
+def _select_in_script(view: SlotView, index: bytes) -> object:
+    listed = view.metadata().namespaces
+    selected = listed.by_name.get(namespace_of_database(_database_to_select("standalone", index)))
+    if selected is not None and selected.number == view.call.namespace:
+        return "OK"
+    if listed.epoch != view.call.namespaces_epoch:
+        raise Unavailable("the database may have been flushed or swapped meanwhile")
+    raise refusal("ERR a script cannot select another database, because databases may lie in different shards")
 
 
 def _note_queued_select(client: RedisClient, index: bytes) -> None:
@@ -205,15 +230,15 @@ def _note_queued_select(client: RedisClient, index: bytes) -> None:
     """
     if client.transaction.open:
         with suppress(CommandError):
-            client.transaction.selected = namespace_of_database(_database_to_select(client, index))
+            client.transaction.selected = namespace_of_database(_database_to_select(client.mode, index))
 
 
-def _database_to_select(client: RedisClient, index: bytes) -> int:
+def _database_to_select(mode: str, index: bytes) -> int:
     """Returns the number of the database that a SELECT names. Raises: `CommandError` if there is none. As in Redis
     Cluster, a client in cluster mode has only database 0.
     """
     database = parse_int32(index)
-    if database and client.mode == "cluster":
+    if database and mode == "cluster":
         raise CommandError("ERR SELECT is not allowed in cluster mode")
     return checked_database(database)
 
@@ -237,6 +262,13 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
 
     on_flushed = partial(_on_changed, client, f"redis.{options.name}", detail)
     return DeferredReply(lambda done: DatabaseChange(client, names, renumber, partial(on_flushed, done)).attempt())
+
+
+def _flush_in_script(view: SlotView, options: ArgumentReader, all_databases: bool) -> object:
+    options.accept_any((b"SYNC", b"ASYNC"))
+    options.finish()
+    delete_all_keys(view)
+    return "OK"
 
 
 def _swapdb(client: RedisClient, first: bytes, second: bytes) -> object:
@@ -305,6 +337,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "select",
         "loading stale fast",
         STRING,
+        _select_in_script,
         serve=_select,
         in_multi="between",
         on_accepted=_note_queued_select,
@@ -314,6 +347,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         "flushdb",
         "write",
         OPTIONS + fixed(all_databases=False),
+        _flush_in_script,
         serve=_flush,
         in_multi="between",
         needs=RequiredRight.WRITE_DATABASE,

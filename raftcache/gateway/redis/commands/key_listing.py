@@ -1,5 +1,5 @@
-"""KEYS, SCAN and DBSIZE as a part of a script or transaction in a pinned database. They run at the leader, and are
-atomic with the other commands. On their own, these commands run in `scan` and `databases`.
+"""KEYS, SCAN, RANDOMKEY and DBSIZE as a part of a script or transaction in a pinned database, and FLUSHDB in a script.
+They run at the leader, and are atomic with the other commands. On their own, they run in `scan` and `databases`.
 
 Rules of this file:
 - A command first lists stored keys, and then looks at each match through the `SlotView`. So it sees the writes of the
@@ -34,6 +34,8 @@ CURSOR_END: Final = SLOT_COUNT << HASH_BITS
 """A number above the cursor of every key."""
 SCAN_PAGES_MAX: Final = 32
 """The most pages in the order of cursors that one SCAN reads, whatever its COUNT, even if it has found no key."""
+RANDOM_PAGE_KEYS: Final = 16
+"""The keys that RANDOMKEY lists at once. It needs more than one only if keys are expired or deleted."""
 MATCH_WORK_BYTES: Final = 256
 """The work of matching a key against a plain pattern, beyond the key's own bytes."""
 
@@ -204,6 +206,34 @@ def run_dbsize(view: SlotView) -> object:
     """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
     listing = _Listing(view, "dbsize", GlobPattern(b"*"))
     return view.key_count() if listing.readable.everything else len(listing.existing(view))
+
+
+def run_random_key(view: SlotView) -> object:
+    """Runs RANDOMKEY on `view`. It returns a key that the commands have created only if there is no other."""
+    listing = _Listing(view, "randomkey", GlobPattern(b"*"))
+    for lo, hi in view.random.sample(listing.ranges, len(listing.ranges)):
+        for start in (view.random_start(lo, hi), b""):
+            scan, more = (
+                Scan(lo, hi, RANDOM_PAGE_KEYS, keys_only=True, namespace=view.call.namespace, start=start),
+                True,
+            )
+            while more:
+                page = view.list_keys(scan)
+                assert isinstance(page, ScanResult), type(page)
+                for entry in page.entries:
+                    if view.find(entry.key) is not None:
+                        return entry.key
+                more, scan.start = page.more, page.next_key
+    created = [key for key in paced(listing.newly_created(view)) if view.find(key) is not None]
+    return view.random.choice(created) if created else None
+
+
+def delete_all_keys(view: SlotView) -> None:
+    """Deletes each key of the database, also those that the user may not read."""
+    listing = _Listing(view, "flushdb", GlobPattern(b"*"))
+    listing.readable, listing.ranges = PrefixSet([b""]), [(b"", None)]
+    for key in paced(listing.existing(view)):
+        view.delete(key)
 
 
 def key_prefix(pattern: GlobPattern) -> bytes:

@@ -28,6 +28,7 @@ from raftcache.gateway.redis.commands.key_listing import (
     key_prefix,
     parse_scan,
     run_keys,
+    run_random_key,
     run_scan,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -373,7 +374,13 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         needs=RequiredRight.SOME_READ,
     ),
     RedisCommand(
-        "randomkey", _FLAGS, NO_ARGUMENTS, serve=_random_key, in_multi="between", needs=RequiredRight.SOME_READ
+        "randomkey",
+        _FLAGS,
+        NO_ARGUMENTS,
+        run_random_key,
+        serve=_random_key,
+        in_multi="between",
+        needs=RequiredRight.SOME_READ,
     ),
 ]
 SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

@@ -3,17 +3,17 @@
 import asyncio
 
 from raftcache.catalog.namespaces import check_name
-from raftcache.errors import CrossSlot, InvalidRequest
+from raftcache.errors import CrossSlot, InvalidRequest, RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight, slots_of
-from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.protocol.replies import CommandError, encode, keyword
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
     """Runs Redis key commands without a Redis connection, for an admin call, and returns their encoded replies.
 
     `client` must be newly created, and supplies the login and the namespace. The commands of each slot run atomically.
-    A cancellation takes effect only after all commands have finished.
+    A cancellation takes effect only after all commands have finished. FUNCTION runs too, if it is the only command.
 
     Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
     slot and the commands fail as a whole, it raises that error too.
@@ -22,6 +22,8 @@ async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list
     pinned = bool(client.services.databases.is_pinned(client.namespace))
     try:
         client.access.admit("redis.exec")
+        if len(commands) == 1 and keyword(commands[0][0]) == b"FUNCTION":
+            return [await _serve(client, commands[0])]
         if not client.access.has_right_in(client.namespace):
             forbidden = f"read or write any key in namespace '{client.namespace}'"
             raise client.env.gateway.authorizer.deny(client.connection.login, "redis.exec", forbidden)
@@ -42,6 +44,18 @@ async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list
     if request.failure is not None and len(slots_of(calls)) == 1:
         raise request.failure
     return request.replies
+
+
+async def _serve(client: RedisClient, arguments: list[bytes]) -> bytes:
+    """Runs a command without keys, and returns its encoded reply. Raises: `CommandError`, `RaftCacheError`."""
+    command = client.table.find(arguments)
+    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.limits))
+    replies: asyncio.Queue[object] = asyncio.Queue()
+    client.serve(call, replies.put_nowait)
+    reply = await replies.get()
+    if isinstance(reply, RaftCacheError) and not isinstance(reply, InvalidRequest):
+        raise reply
+    return encode(reply, 2)
 
 
 def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) -> CommandCall:

@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from itertools import accumulate
 from typing import Final
 
-from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.errors import DeadlineExpired, RaftCacheError, ScriptKilled
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
@@ -60,7 +60,14 @@ class _MergedRequest(SlotRequest):
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Passes `error` to each part, or requeues the parts after a refusal that had no effect."""
+        """Passes `error` to each part, or requeues the parts after a refusal that had no effect. A killed script is
+        not run again.
+        """
+        if isinstance(error, ScriptKilled):
+            killed = [part for part in self._parts for _ in part.commands][int(error.metadata["position"])]
+            self.owner.requeue([part for part in self._parts if part is not killed], IN_FLIGHT_MAX)
+            killed.fail(error)
+            return
         if error.definite and not isinstance(error, DeadlineExpired):
             self.owner.requeue(self._parts, IN_FLIGHT_MAX if self.is_bulk else 1)
             return

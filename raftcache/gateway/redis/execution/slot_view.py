@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import CollectionChanged, KeysBusy
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
@@ -33,7 +34,7 @@ from raftcache.statemachine.collections.collection import Collection, decode_col
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import KeyEntry, ListKeys, Scan, ScanResult
+from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
@@ -228,6 +229,12 @@ class SlotView:
         """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
         return self._batch.reader.time_of_day_ms()
 
+    def metadata(self) -> ClusterMetadata:
+        """Returns the cluster metadata, which stands still too. Raises: `Unavailable` if the shard or the client's node
+        knows a newer list of namespaces.
+        """
+        return self._batch.reader.metadata(self.call.namespaces_epoch)
+
     def watch_version(self, key: bytes) -> bytes | int:
         """Returns the version of `key` that WATCH records and EXEC compares: its version tag, or the shard's revision
         if the key is absent. If an earlier call of the batch has changed the key, it returns b"", which matches no
@@ -358,6 +365,10 @@ class SlotView:
         page, work_bytes = self._batch.reader.list_keys(operation)
         self.meter.count_page_read(work_bytes)
         return page
+
+    def random_start(self, lo: bytes, hi: bytes | None) -> bytes:
+        """Returns a `Scan.start` at a random stored key in `[lo, hi)`."""
+        return self._batch.reader.pick_key(PickKey(self.random.getrandbits(64), self.call.namespace, lo, hi))
 
     def created_keys(self, start: int) -> list[bytes]:
         """Returns the keys that the batch may have created so far, except the first `start`, which it returned before."""

@@ -6,7 +6,8 @@
 - `process`: the program that the process runs, and its seccomp filter.
 
 The process loads `sandbox.lua`, which defines what a script can access. `compiler.lua` compiles scripts so that they
-avoid a memory bug of Lua. `resp.lua` converts replies, `errors.lua` words errors as Redis does, and `predict.lua`
+avoid a memory bug of Lua, and `registration.lua` finds the functions of a library.
+`resp.lua` converts replies, `errors.lua` words errors as Redis does, and `predict.lua`
 predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua`, `bit.lua` and `struct.lua` are the libraries that
 Redis offers to scripts, and `binary.lua` converts numbers for two of them.
 """

@@ -1,11 +1,31 @@
--- The library `cjson` that Redis offers to scripts: `encode`, `decode` and `null`, with Redis' default settings.
+-- The library `cjson` that Redis offers to scripts. This chunk returns it, and a function that restores its default settings.
 
 local errors = ...
 local byte, find, gsub, match, sub, concat = string.byte, string.find, string.gsub, string.match, string.sub, table.concat
 local tonumber, type = tonumber, type
-local DEPTH_MAX = 1000
 local BACKSLASH, COMMA = byte("\\,", 1, 2)
 local null = newproxy()
+
+local INTEGER_MAX = 2 ^ 31 - 1
+-- The parameters of each function that changes settings. One with a `max` takes integers, and the others are switches.
+local SETTERS = {
+  encode_sparse_array = {
+    { name = "converts_sparse", default = false },
+    { name = "sparse_ratio", default = 2, min = 0, max = INTEGER_MAX },
+    { name = "sparse_safe", default = 10, min = 0, max = INTEGER_MAX },
+  },
+  encode_max_depth = { { name = "encode_depth", default = 1000, min = 1, max = INTEGER_MAX } },
+  decode_max_depth = { { name = "decode_depth", default = 1000, min = 1, max = INTEGER_MAX } },
+  encode_number_precision = { { name = "precision", default = 14, min = 1, max = 14 } },
+  encode_keep_buffer = { { name = "keeps_buffer", default = true } },
+  encode_invalid_numbers = { { name = "encodes_invalid", default = false, extra = "null" } },
+  decode_invalid_numbers = { { name = "decodes_invalid", default = true } },
+}
+local DEFAULTS = {}
+for _, parameters in pairs(SETTERS) do
+  for _, each in ipairs(parameters) do DEFAULTS[each.name] = each.default end
+end
+local settings -- Those of the instance of the library that is encoding or decoding.
 
 local UNESCAPED = { ['"'] = '"', ["\\"] = "\\", ["/"] = "/", b = "\b", f = "\f", n = "\n", r = "\r", t = "\t" }
 local TO_ESCAPE = '[%c"\\/]'
@@ -20,8 +40,14 @@ local function array_length(value)
     if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return 0 end
     last, count = key > last and key or last, count + 1
   end
-  if last > 10 and last > 2 * count then error("Cannot serialise table: excessively sparse array", 0) end
-  return last
+  if last <= settings.sparse_safe or last <= settings.sparse_ratio * count or settings.sparse_ratio == 0 then return last end
+  return settings.converts_sparse and 0 or error("Cannot serialise table: excessively sparse array", 0)
+end
+
+local function number_text(value)
+  if value - value == 0 then return ("%." .. settings.precision .. "g"):format(value) end
+  if not settings.encodes_invalid then error("Cannot serialise number: must not be NaN or Inf", 0) end
+  return settings.encodes_invalid == "null" and "null" or value ~= value and "nan" or tostring(value)
 end
 
 -- Appends the encoding of `value` to the first `count` elements of `parts`, and returns their new number. `names` caches
@@ -32,15 +58,14 @@ local function encode(parts, count, names, value, depth)
   if kind == "string" then
     parts[count] = '"' .. gsub(value, TO_ESCAPE, ESCAPED) .. '"'
   elseif kind == "number" then
-    if value - value ~= 0 then error("Cannot serialise number: must not be NaN or Inf", 0) end
-    parts[count] = value -- `concat` formats it as `tostring` does.
+    parts[count] = value - value == 0 and settings.precision == 14 and value or number_text(value) -- `concat` prints 14 digits.
   elseif kind == "boolean" then
     parts[count] = value and "true" or "false"
   elseif value == nil or value == null then
     parts[count] = "null"
   else
     if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported", 0) end
-    if depth > DEPTH_MAX then error("Cannot serialise, excessive nesting (" .. depth .. ")", 0) end
+    if depth > settings.encode_depth then error("Cannot serialise, excessive nesting (" .. depth .. ")", 0) end
     -- A comma follows each element, and the closing sign replaces the last.
     local first, length = count, array_length(value)
     parts[first] = length > 0 and "[" or "{"
@@ -54,7 +79,7 @@ local function encode(parts, count, names, value, depth)
           if type(key) ~= "string" and type(key) ~= "number" then
             error("Cannot serialise " .. type(key) .. ": table key must be a number or string", 0)
           end
-          names[key] = '"' .. gsub(key, TO_ESCAPE, ESCAPED) .. '":'
+          names[key] = '"' .. gsub(type(key) == "number" and number_text(key) or key, TO_ESCAPE, ESCAPED) .. '":'
         end
         parts[count + 1] = names[key]
         count = encode(parts, count + 1, names, each, depth + 1) + 1
@@ -167,9 +192,12 @@ local function decode(text, from, escapes, depth)
   local closing = word == "" and CLOSING[sign]
   if not closing then
     if WORDS[word] ~= nil then return WORDS[word], at end
+    if not settings.decodes_invalid and (find(word, "^%-?0[%dxX]") or not find(word, "^%-?%d")) then
+      unexpected("value", find(word, "^[%d-]") and "invalid number" or "invalid token", at - #word)
+    end
     return tonumber(word) or expected("value", text, at - #word), at
   end
-  if depth > DEPTH_MAX then error("Found too many nested data structures (" .. depth .. ") at character " .. at, 0) end
+  if depth > settings.decode_depth then error("Found too many nested data structures (" .. depth .. ") at character " .. at, 0) end
   local result, key, first, after = {}, 0, next_sign(text, at + 1)
   if first == closing then return result, after end
   at = at + 1
@@ -187,20 +215,60 @@ local function only_argument(name, ...)
   return (...)
 end
 
-return {
-  null = null,
-  encode = function(...)
+-- Returns the new value of a setting, which is argument number `position` of the function `setter`.
+local function checked_setting(setter, position, parameter, ...)
+  local value = (select(position, ...))
+  if not parameter.max and type(value) == "boolean" then return value end
+  local problem = errors.bad_argument(setter, position, parameter.max and "number" or "string", ...)
+  if problem then error(problem, 0) end
+  if parameter.max then
+    value = math.modf(value)
+    if value >= parameter.min and value <= parameter.max then return value end
+    error(("bad argument #1 to '%s' (expected integer between %d and %d)"):format(setter, parameter.min, parameter.max), 0)
+  end
+  if value == "on" or value == "off" then return value == "on" end
+  return value == parameter.extra and value or error(("bad argument #%d to '%s' (invalid option '%s')"):format(position, setter, value), 0)
+end
+
+local function new()
+  local library, own = { null = null, _NAME = "cjson", _VERSION = "2.1.0" }, DEFAULTS
+
+  function library.encode(...)
     local parts = {}
+    settings = own
     encode(parts, 0, {}, only_argument("encode", ...), 1)
     return concat(parts)
-  end,
-  decode = function(...)
+  end
+
+  function library.decode(...)
     local problem = errors.bad_argument("decode", 1, "string", only_argument("decode", ...))
     if problem then error(problem, 0) end
+    settings = own
     local text = tostring((...))
     local value, at = decode(text, 1, setmetatable({}, ON_NEW_ESCAPE), 1)
     local sign, after = next_sign(text, at)
     if sign ~= "" then expected("the end", text, after - 1) end
     return value
-  end,
-}
+  end
+
+  function library.new()
+    return errors.positioned((new()))
+  end
+
+  for setter, parameters in pairs(SETTERS) do
+    library[setter] = function(...)
+      if select("#", ...) > #parameters then error(("bad argument #%d to '%s' (found too many arguments)"):format(#parameters + 1, setter), 0) end
+      if own == DEFAULTS then own = setmetatable({}, { __index = DEFAULTS }) end
+      local values = {}
+      for position, each in ipairs(parameters) do
+        if (select(position, ...)) ~= nil then own[each.name] = checked_setting(setter, position, each, ...) end
+        values[position] = own[each.name]
+      end
+      return unpack(values)
+    end
+  end
+
+  return library, function() own = DEFAULTS end
+end
+
+return new()

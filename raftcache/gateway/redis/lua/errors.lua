@@ -4,13 +4,14 @@
 -- in C. If that frame is lost, `errors.line` is used instead.
 
 local errors = {
+  source = "@user_script", -- The name of the running script's chunk.
   line = 1, -- The script's line that last looked up a library or one of its functions.
 }
 
 -- Raises `text` from a library function, prefixed with the position of that function's caller. `depth` skips further frames.
 function errors.raise(text, depth)
   local frame = debug.getinfo(3 + (depth or 0), "Sl")
-  if frame and frame.what == "tail" then error("user_script:" .. errors.line .. ": " .. text, 0) end
+  if frame and frame.what == "tail" then error(errors.source:sub(2) .. ":" .. errors.line .. ": " .. text, 0) end
   error(frame and frame.currentline > 0 and frame.short_src .. ":" .. frame.currentline .. ": " .. text or text, 0)
 end
 

@@ -5,12 +5,16 @@ compiler. Lua 5.1 also has known crashes, and gets no more fixes. A process can 
 The price is a round trip for each command whose reply a script uses, which `speculation` saves where it can.
 
     node ── "", `named`, SHA-1, protocol, number of keys, keys, arguments ──► process
-         ◄── a request: `source`, `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)
+         ◄── a request: `source`, `call`, `check`, `sha1`, `name` or `missing`; its response ──►  (an empty one: abort)
          ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
          ◄── `reply`, and `last` if the process exits to release its memory
 
 The process asks for the `source` unless it has compiled that script before. The node may instead send the source in
 place of the first three parts. SCRIPT LOAD sends only the source, which is then compiled and not run.
+
+For a function, its name follows the SHA-1 of its library in the same part, and `f` follows the protocol. FUNCTION LOAD
+sends "", `register` and the code of each library. Its reply is an error, or `+` and a packed list with four parts for each
+function: the position of its library, its name, its flags, and "" or `+` and its description.
 
 Each message is a list of byte strings in the format of `pack`. The messages of the process have their length in front.
 
@@ -29,7 +33,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS, Clock
-from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
+from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, ScriptKilled, Unavailable
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.protocol.replies import EncodedReply
@@ -71,6 +75,12 @@ class ScriptRun:
     """The `LeaderCall.owner` in whose process the script runs."""
     is_suspended: Callable[[], bool] | None = None
     """Returns whether `respond` cannot go on for now. Its owner then calls `LuaInterpreter.turn` when it can."""
+    command: list[bytes] | None = None
+    """The arguments of the client's EVAL or FCALL, or None for a run that SCRIPT KILL does not see."""
+    number: int = 0
+    """Identifies the run among those that this node has started, or is 0 before its start."""
+    started_ns: int = 0
+    is_killed: bool = False
 
 
 class _UserScripts:
@@ -120,7 +130,7 @@ class LuaInterpreter:
         self._running_count = 0
         self._last_started: ScriptRun | None = None
         """The script that has started last, until it ends."""
-        self._last_started_ns = 0
+        self._started_count = 0
 
     def run(self, script: ScriptRun) -> None:
         """Queues a script to run in a later event-loop iteration."""
@@ -130,6 +140,19 @@ class LuaInterpreter:
             self._users[script.user] = scripts
         scripts.by_sender.setdefault(script.sender, deque()).append(script)
         self._schedule()
+
+    def running(self) -> list[ScriptRun]:
+        """Returns the scripts that have started and not ended."""
+        return [next(iter(each.by_sender.values()))[0] for each in self._users.values() if each.process is not None]
+
+    def kill(self, number: int) -> bool:
+        """Makes the run with this `ScriptRun.number` end without effect, and returns whether it was still running."""
+        for script in self.running():
+            if script.number == number:
+                script.is_killed = True
+                self._schedule()
+                return True
+        return False
 
     def turn(self) -> None:
         """Runs the queued scripts until they are done or the time budget of this event-loop iteration is spent."""
@@ -212,9 +235,12 @@ class LuaInterpreter:
             process = self._process_of(script.user)
             scripts.process = process
             self._running_count += 1
-            self._last_started, self._last_started_ns = script, now_ns
+            self._started_count += 1
+            self._last_started, script.number, script.started_ns = script, self._started_count, now_ns
             process.send(script.request)
-        elif script is self._last_started and now_ns - self._last_started_ns > PREEMPT_NS:
+        elif script.is_killed:
+            raise ScriptKilled("ERR Script killed by user with SCRIPT KILL...")
+        elif script is self._last_started and now_ns - script.started_ns > PREEMPT_NS:
             if len(self._users) > self._running_count == RUNNING_MAX:
                 raise Unavailable("the long scripts of several users are running")
         message = scripts.request or process.receive()

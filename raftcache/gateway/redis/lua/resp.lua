@@ -19,6 +19,9 @@ function resp.decode(data, at)
   if kind == "," then return { double = number }, at end
   if number < 0 then return false, at end
   if kind == "$" then return sub(data, at, at + number - 1), at + number + 2 end
+  if kind == "=" then
+    return { verbatim_string = { format = sub(data, at, at + 2), string = sub(data, at + 4, at + number - 1) } }, at + number + 2
+  end
   if kind == "%" or kind == "~" then
     local keyed = {}
     for _ = 1, number do

@@ -23,8 +23,7 @@ local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
 local KEPT_KIB_MAX = 4096 -- Memory kept between scripts (compiled code and garbage), which the next script cannot use.
 local RETAINED_KIB_MAX = 65536 -- The process exits after a script that has used more, because `malloc` would keep much of it.
-local UNPACKED_MAX = 7997 -- The 8,000 stack slots of a C function, less the arguments of `unpack`.
-local SOURCE = "@user_script"
+local C_STACK_SLOTS = 8000 -- They hold the arguments and the results of a C function.
 local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
 local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
 local PART_BYTES = 32 -- What each part of a transcript counts for besides its own bytes.
@@ -159,12 +158,6 @@ local function ask(parts)
   error("this run is void")
 end
 
--- Reports that the script has used a feature that Redis has and this sandbox lacks. The node then refuses the script, even if
--- the script catches the error.
-local function missing(name)
-  ask({ "missing", name })
-end
-
 -- The library `redis` ------------------------------------------------------------------------------------------------
 
 local redis = {
@@ -248,7 +241,7 @@ end
 function redis.log(...)
   if select("#", ...) < 2 then error(failure("redis.log() requires two arguments or more.")) end
   local level = tonumber((...)) or error(failure("First argument must be a number (log level)."))
-  if level <= -1 or level >= 4 then error(failure("Invalid debug level.")) end
+  if level <= -1 or level >= 4 then error(failure("Invalid log level.")) end
 end
 
 function redis.setresp(...)
@@ -258,35 +251,35 @@ function redis.setresp(...)
   protocol = version
 end
 
+function redis.acl_check_cmd(...)
+  local parts = { "check", "", ... }
+  local reply = convert_arguments(parts, select("#", ...)) or resp.decode(ask(parts), 1)
+  if type(reply) == "table" then error(reply) end
+  return reply == 1
+end
+
+-- Every write is replicated, so this only checks its argument.
 function redis.set_repl(...)
-  if select("#", ...) ~= 1 then error(failure("redis.set_repl() requires two arguments.")) end -- Redis' own words.
+  if select("#", ...) ~= 1 then error(failure("redis.set_repl() requires one argument.")) end
   local flags = tonumber((...)) or 0
   if flags < 0 or flags > redis.REPL_ALL then
     error(failure("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."))
   end
-  if flags ~= redis.REPL_ALL then missing("redis.set_repl() with other flags than REPL_ALL") end
 end
 
 -- Globals ------------------------------------------------------------------------------------------------------------
 
-local shared = { redis = redis }
+local cjson, reset_cjson = library("cjson", errors)
+local shared = { redis = redis, os = { clock = os.clock } }
 local IN_LUA = { redis = true } -- The libraries that are written in Lua here, and in C in Redis.
 for _, name in ipairs({ "cjson", "cmsgpack", "bit", "struct" }) do
-  shared[name], IN_LUA[name] = errors.positioned(library(name, errors, binary)), true
+  shared[name], IN_LUA[name] = errors.positioned(name == "cjson" and cjson or library(name, errors, binary)), true
 end
-for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select
+for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next rawequal rawget rawset select
   setmetatable string table tonumber tostring type]]):gmatch("%S+") do
   shared[name] = _G[name]
 end
 getmetatable("").__metatable = false
-
--- `load` runs script code inside the compiler, whose data the garbage collector can then free (CVE-2025-49844).
-local MISSING_GLOBALS = { load = true }
-for owner, name in ([[redis.acl_check_cmd cjson.new cjson.decode_invalid_numbers
-  cjson.decode_max_depth cjson.encode_invalid_numbers cjson.encode_keep_buffer cjson.encode_max_depth
-  cjson.encode_number_precision cjson.encode_sparse_array string.dump]]):gmatch("(%w+)%.(%S+)") do
-  shared[owner][name] = function() missing(owner .. "." .. name .. "()") end
-end
 
 local randomseed = math.randomseed
 randomseed(first_seed)
@@ -306,14 +299,29 @@ function shared.loadstring(...)
   return chunk and setfenv(chunk, globals), problem
 end
 
+-- Lua's own `load` runs script code inside the compiler, whose data the garbage collector can then free (CVE-2025-49844).
+function shared.load(...)
+  local wrong = errors.bad_argument("load", 1, "function", ...)
+  if wrong then errors.raise(wrong) end
+  local pieces, next_piece, name = {}, ...
+  repeat
+    local ok, piece = globals.pcall(next_piece)
+    if not ok then return nil, piece end
+    if piece ~= nil and errors.bad_argument("load", 1, "string", piece) then return nil, "reader function must return a string" end
+    pieces[#pieces + 1] = piece
+  until piece == nil or piece == ""
+  return shared.loadstring(concat(pieces), name or "=(load)")
+end
+
 -- Lua's own `unpack` overflows an integer on a huge range (CVE-2025-46817).
-function shared.unpack(list, first, last)
-  if type(list) ~= "table" then errors.raise(errors.bad_argument("unpack", 1, "table", list)) end
+function shared.unpack(...)
+  local list, first, last = ...
+  if type(list) ~= "table" then errors.raise(errors.bad_argument("unpack", 1, "table", ...)) end
   first, last = tonumber(first) or 1, tonumber(last) or #list
-  if not (math.abs(first) < 2 ^ 29 and math.abs(last) < 2 ^ 29 and last - first < UNPACKED_MAX) then
+  if not (math.abs(first) < 2 ^ 29 and math.abs(last) < 2 ^ 29 and last - first + select("#", ...) < C_STACK_SLOTS) then
     errors.raise("too many results to unpack")
   end
-  return unpack(list, first, last)
+  return unpack(...)
 end
 
 -- Redis has no limit on a script's memory, so a script must not catch the out-of-memory error and continue.
@@ -324,6 +332,7 @@ local function unless_out_of_memory(ok, ...)
 end
 
 function shared.xpcall(...)
+  if select("#", ...) < 2 then errors.raise("bad argument #2 to 'xpcall' (value expected)") end
   return unless_out_of_memory(xpcall(...))
 end
 
@@ -351,8 +360,21 @@ local function refuse_change()
   error("Attempt to modify a readonly table", 2)
 end
 
-local function read_only(index)
-  return setmetatable({}, { __index = index, __newindex = refuse_change, __metatable = false })
+-- Returns an empty table that looks its fields up in `index`. For `pairs` it has the keys of `listed`.
+local function read_only(index, listed)
+  return setmetatable({}, { __index = index, __newindex = refuse_change, __metatable = false, listed = listed })
+end
+
+local metatable_of = debug.getmetatable
+function shared.pairs(...)
+  local value = ...
+  if type(value) ~= "table" then errors.raise(errors.bad_argument("pairs", 1, "table", ...)) end
+  local meta = metatable_of(value)
+  if not meta or rawget(meta, "__newindex") ~= refuse_change then return next, value, nil end
+  return function(_, previous)
+    local key = next(meta.listed, previous)
+    return key, key and value[key]
+  end, value, nil
 end
 
 local function noting_lines(functions)
@@ -362,15 +384,18 @@ local function noting_lines(functions)
   end
 end
 
+local function missing_global(_, name, level)
+  error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", level or 2)
+end
+
 local CATCHES_ERRORS = { pcall = true, xpcall = true, coroutine = true }
 local on_first_use = {
   __index = function(used, name)
     local value = shared[name]
-    if MISSING_GLOBALS[name] then missing(name) end
     if CATCHES_ERRORS[name] then stop_posting() end
-    if value == nil then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+    if value == nil then missing_global(used, name, 3) end
     errors.line = getinfo(2, "l").currentline
-    used[name] = type(value) == "table" and read_only(IN_LUA[name] and noting_lines(value) or value) or value
+    used[name] = type(value) == "table" and read_only(IN_LUA[name] and noting_lines(value) or value, value) or value
     return used[name]
   end,
 }
@@ -384,7 +409,7 @@ local function locate(problem)
   local found = { text = type(text) == "string" and text or "ERR unknown error" }
   for level = 2, 20 do
     local frame = debug.getinfo(level, "Sl")
-    if frame and (frame.source == SOURCE or frame.what == "tail") then
+    if frame and (frame.source == errors.source or frame.what == "tail") then
       found.line = frame.what == "tail" and errors.line or frame.currentline
       break
     end
@@ -392,34 +417,51 @@ local function locate(problem)
   return found
 end
 
-local function run(script, keys, arguments)
-  local chunk, used = script.chunk, setmetatable({ KEYS = keys, ARGV = arguments, __posting = posting }, on_first_use)
-  globals = read_only(used)
-  used._G = globals
-  local ok, result = xpcall(setfenv(chunk, globals), locate)
+local register = library("registration", redis, read_only, missing_global)
+
+-- Runs a script, or the function `function_name` of a library. The library's top level runs each time, so that no call leaves
+-- anything for the next: a run may be void, and the next may be at another node.
+local function run(script, function_name, keys, arguments)
+  local chunk, used = script.chunk, { __posting = posting }
+  globals = read_only(used, shared)
+  local main = setfenv(chunk, globals)
+  if function_name then
+    local functions, problem = register(chunk, used, function_name)
+    local callback = (functions or error(problem, 0))[function_name:lower()].callback
+    main = function() return (callback(keys, arguments)) end
+  else
+    used.KEYS, used.ARGV = keys, arguments
+  end
+  setmetatable(used, on_first_use)._G = globals
+  local ok, result = xpcall(main, locate)
   globals = nil
   setfenv(chunk, {})
+  reset_cjson()
   if seeded then randomseed(seeded) end
   if ok then return result end
   if result == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
   if type(result) ~= "table" then result = { text = "ERR " .. result } end
   local _, name = pcall(ask, { "name" }) -- If the run is void, the node discards the reply.
-  return { err = result.text .. " script: " .. name .. ", on " .. SOURCE .. ":" .. (result.line or script.default_line) .. "." }
+  return { err = result.text .. " script: " .. name .. ", on " .. errors.source .. ":" .. (result.line or script.default_line) .. "." }
 end
 
 local by_source, by_name = {}, {} -- The compiled scripts. Only those in `by_name` post calls.
 
 -- Runs the script whose request is the parts `first` to `last` of `request`, and returns its encoded reply. The first part is its key
--- in `compiled`.
+-- in `compiled`, unless it names a function.
 local function evaluate(request, first, last, compiled)
-  local client_protocol, key_count = request[first + 1], tonumber(request[first + 2])
-  local script, is_named, result = compiled[request[first]], compiled == by_name, nil
-  protocol, seeded, posted, errors.line = 2, nil, is_named and 0 or nil, 1
+  local key, client_protocol, key_count, function_name = request[first], request[first + 1], tonumber(request[first + 2]), nil
+  if client_protocol == "2f" or client_protocol == "3f" then
+    key, function_name, client_protocol, compiled = key:sub(1, 40), key:sub(41), client_protocol:sub(1, 1), by_name
+  end
+  local script, is_named, result = compiled[key], compiled == by_name, nil
+  protocol, seeded, posted = 2, nil, is_named and not entries and 0 or nil
+  errors.source, errors.line = function_name and "@user_function" or "@user_script", 1
   if not script then
-    local text, chunk = is_named and ask({ "source" }) or request[first], nil
-    chunk, result = compile(text, SOURCE, is_named)
+    local text, chunk = is_named and ask({ "source" }) or key, nil
+    chunk, result = compile(text, errors.source, is_named)
     script = chunk and { chunk = chunk, default_line = text:find("\n", 1, true) and "?" or 1 }
-    compiled[request[first]] = script
+    compiled[key] = script
   end
   if not script then
     result = failure("Error compiling script (new function): " .. result)
@@ -428,11 +470,11 @@ local function evaluate(request, first, last, compiled)
     local last_key = first + 2 + key_count
     for i = 1, key_count do keys[i] = request[first + 2 + i] end
     for i = 1, last - last_key do arguments[i] = request[last_key + i] end
-    result = run(script, keys, arguments)
+    result = run(script, function_name, keys, arguments)
   end
   if type(result) == "table" then earn(#result * PART_US) end
   local reply = resp.encode(result, client_protocol == "3", protocol == 3)
-  if not reply then pcall(missing, "a reply that is nested more than 100 deep") end
+  if not reply then pcall(ask, { "missing", "a reply that is nested more than 100 deep" }) end
   return reply or ""
 end
 
@@ -440,7 +482,7 @@ end
 -- script evades it, the kernel kills the process as usual.
 local function give_up()
   transcript = nil
-  if debug.getinfo(2, "S").source == SOURCE then error("this run is void") end
+  if debug.getinfo(2, "S").source == errors.source then error("this run is void") end
 end
 
 -- Runs a script as `evaluate` does, but speculatively. Returns its packed transcript, or nil if the run was given up.
@@ -474,9 +516,32 @@ local function speculate_all(request)
   return packed(transcripts)
 end
 
+-- Runs the libraries in `request`, and returns the description of their functions, or an encoded error.
+local function register_all(request)
+  local parts = {}
+  errors.source, errors.line = "@user_function", 1
+  for at = 3, #request do
+    local chunk, problem = compile(request[at], errors.source)
+    if not chunk then return resp.encode(failure("Error compiling function: " .. problem)) end
+    local used, functions = {}, nil
+    functions, problem = register(setfenv(chunk, read_only(used, used)), used)
+    if not functions then
+      unless_out_of_memory(false, problem)
+      return resp.encode(failure("Error registering functions: " .. (type(problem) == "table" and problem.err or "ERR " .. problem)))
+    end
+    if #functions == 0 then return resp.encode(failure("No functions registered")) end
+    for _, each in ipairs(functions) do
+      local description = each.description and "+" .. each.description or ""
+      for _, part in ipairs({ tostring(at - 3), each.function_name, each.flags or "", description }) do parts[#parts + 1] = part end
+    end
+  end
+  return "+" .. packed(parts)
+end
+
 local function serve_one()
   local request = receive()
   if request[2] == "speculate" then return speculate_all(request) end
+  if request[2] == "register" then return register_all(request) end
   if request[2] == "named" then return evaluate(request, 3, #request, by_name) end
   return evaluate(request, 1, #request, by_source)
 end

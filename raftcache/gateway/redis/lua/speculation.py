@@ -12,7 +12,8 @@ costs time, and every limit and permission is checked as usual.
     node ── "", `speculate`, for each group: ─► process
               number of keys, number of scripts
               for each key: key, value, TTL in milliseconds (0: none; -1: the key is absent)
-              for each script: number of parts, source, protocol, number of keys, keys, arguments
+              for each script: number of parts, source (of a function, what an ordinary run sends in its place),
+                protocol, number of keys, keys, arguments
          ◄── `reply`, a packed list with one part for each script ──
 
 That part is empty if the run was given up. Otherwise it is a packed list: for each call its number of arguments, the

@@ -49,6 +49,23 @@ POLL_COMMANDS: Final = Rpc(172, NodeId, list[bytes], timeout_ms=1000)
 """Returns the lines of MONITOR that the receiver has recorded since the given node's last poll."""
 
 
+class RunningScript(Struct, array_like=True):
+    """A script or function that a node is running."""
+
+    number: int
+    """Its `ScriptRun.number`."""
+    duration_ms: int
+    command: list[bytes]
+    """The beginning of the client's command."""
+
+
+LIST_RUNNING_SCRIPTS: Final = Rpc(161, int, list[RunningScript], timeout_ms=BROADCAST_TIMEOUT_MS)
+"""Returns the running scripts of the user with this id, or with 0 those of all users."""
+
+KILL_SCRIPT: Final = Rpc(162, int, bool, timeout_ms=BROADCAST_TIMEOUT_MS)
+"""Stops the script with this `RunningScript.number`, and returns whether it was still running."""
+
+
 class TopologyReport(Struct, array_like=True):
     """What one node contributes to the Redis Cluster topology."""
 

@@ -2,11 +2,12 @@
 
 import hashlib
 import socket
+from types import SimpleNamespace
 
 import pytest
 
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from tests.framework.gateway.redis_servers import COUNT, RedisServers, packed, script
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, packed, script
 
 SCRIPTS = r"""
 return {1, 3.99, -3.99, 2^53, 'a\0b', true, false, {}, {{KEYS, ARGV}}, type, nil, 2}
@@ -39,6 +40,11 @@ return cmsgpack.pack(1, -1, -33, -129, 200, 70000, 2^40, -2^40, 0.5, 0.1, 1e300,
 return cjson.encode{cmsgpack.unpack(cmsgpack.pack(-1, -129, 2^40, -0.5, 0.1, {a={('x'):rep(40):byte(1, 40)}}, ('x'):rep(40)))}
 return {bit.band(-1, 77, 12), bit.bor(1, 2^31), bit.bxor(5, -3), bit.bnot(7), bit.lshift(-3, 31), bit.rshift(-8, 1)}
 return {bit.arshift(-8, 33), bit.rol(2^31 + 1, 4), bit.ror(5, 0), bit.bswap(0x12345678), bit.tohex(-2, -4), bit.tobit(2^32 + 1.7)}
+local n = 0 for _, l in ipairs{redis, cjson, os, bit, struct, math, string, table} do for _ in pairs(l) do n = n + 1 end end return n
+local pieces = {'return ', 4, '2'} return {load(function() return table.remove(pieces, 1) end)(), load(function() error('x') end) == nil}
+return {redis.acl_check_cmd('get', 'k'), redis.set_repl(redis.REPL_NONE), type(os.clock()), redis.call('command', 'getkeys', 'get', 'k')}
+redis.setresp(3) return redis.call('info', 'cluster')
+return {redis.call('select', 0), redis.call('flushdb'), redis.call('randomkey'), redis.call('set', 'k', 1), redis.call('randomkey')}
 """.splitlines()
 
 
@@ -46,13 +52,14 @@ return {bit.arshift(-8, 33), bit.rol(2^31 + 1, 4), bit.ror(5, 0), bit.bswap(0x12
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:
     """Conversions, libraries, the script cache and error texts give the same bytes as Redis."""
-    wire, name = RedisServers().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
+    wire, name = RedisServers(kind="pinned").connect(), hashlib.sha1(COUNT.encode()).hexdigest()
     load, count = [b"SCRIPT", b"LOAD", COUNT.encode()], f"EVALSHA {name} 1 n"
     pipelines = [
         [f"HELLO {protocol}"],
         *([script(source, "k")] for source in SCRIPTS),
         [count, "SCRIPT FLUSH", count, load, f"SCRIPT EXISTS {name} x", count, f"evalsha_ro {name.upper()} 1 n"],
         ["SCRIPT FLUSH async", "MULTI", count, load, count, script("error('x')"), "GET n", "EXEC"],
+        [script(f"#!lua{flags}\nreturn 1", command="EVAL_RO") for flags in ("", " flags=no-writes")],
         ["SCRIPT LOAD (", "SCRIPT FLUSH x", "SCRIPT KILL", "EVAL x -1", "EVAL x 1", "EVAL x y"],
         [
             script(f"#!{line}\nredis.call('del', 'k')", "k")
@@ -110,3 +117,52 @@ def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
 def test_help_names_the_subcommands() -> None:
     """HELP lists the subcommands, because the error for an unknown subcommand refers to it."""
     assert [b"EXISTS", b"FLUSH", b"HELP", b"KILL", b"LOAD"] == RedisServers().connect().call("SCRIPT HELP")[1:]
+
+
+def test_a_script_has_the_library_and_the_commands_of_redis() -> None:
+    """This needs no real Redis, unlike the comparisons that cover the details."""
+    servers = RedisServers(1, kind="pinned")
+    wire = servers.connect(servers.nodes[1])
+    wire.call("MSET a 1 b 2")
+    for source, expected in {
+        "cjson.encode_sparse_array(true) return cjson.encode({[99] = 1})": b'{"99":1}',
+        "local t = {} while #t < 7999 do t[#t + 1] = 0 end return redis.call('rpush', 'l', unpack(t))": 7999,
+        "return redis.call('info'):match('redis_version:(%d)')": b"7",
+        "redis.call('select', 0) return redis.call('del', 'a', 'l')": 2,
+        "return redis.call('randomkey')": b"b",
+        "redis.call('flushdb') return {redis.call('randomkey'), redis.call('dbsize')}": [None, 0],
+    }.items():
+        assert expected == wire.call(script(source))
+
+
+ENDLESS = "while true do redis.call('incr', 'spoiled') end"
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("kind", ["SCRIPT", pytest.param("FUNCTION", marks=pytest.mark.slow)])
+def test_kill_stops_a_script_of_its_user_at_another_node(kind: str) -> None:
+    """The script has no effect and does not begin again, while the rest of its pipeline runs once."""
+    servers = SecuredServers(3, kind="pinned")
+    ada, killer, bob = (servers.signed_in(user, "readwrite") for user in ("ada", "ada", "bob"))
+    interpreter = servers.by_node[servers.nodes.lead()]._interpreter
+    if kind == "FUNCTION":
+        ada.call(
+            [b"FUNCTION", b"LOAD", f"#!lua name=l\nredis.register_function('f', function() {ENDLESS} end)".encode()]
+        )
+    # Simulated time stands still while a script runs, so the test gives the interpreter one step in each tick.
+    interpreter._budget = SimpleNamespace(restart=lambda: None, spent=lambda: True)
+    interpreter._schedule = lambda: None
+    ada.send("INCR n", script(ENDLESS) if kind == "SCRIPT" else "FCALL f 0", "INCR n")
+
+    def is_running() -> bool:
+        servers.by_node[servers.nodes.lead()].env.schedule()
+        return any(each.command for each in interpreter.running())
+
+    servers.until(is_running)
+    assert bob.call(f"{kind} KILL").startswith("NOTBUSY")
+    running = killer.call("FUNCTION STATS")[1]
+    assert [b"FCALL", b"f", b"0"] == running[3] if kind == "FUNCTION" else running is None
+    assert b"OK" == killer.call(f"{kind} KILL")
+    servers.until(lambda: not is_running())
+    assert [1, "ERR Script killed by user with SCRIPT KILL...", 2] == ada.replies(3)
+    assert 0 == ada.call("EXISTS spoiled")

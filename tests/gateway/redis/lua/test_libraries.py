@@ -40,6 +40,16 @@ cmsgpack.unpack_limit('\1\2\3', 0)|cmsgpack.unpack_limit('\1\2\3', 0, 1)|cmsgpac
 cjson.decode('"a\\"')|cjson.decode('"\\u12"')|cjson.decode('"\\u12345\\nabcde\\\\"')|cjson.decode('["\\q", 1]')
 cjson.decode('{ "a\\n" : 1 , "":[ ] }')|cjson.decode('[1"a"]')|cjson.encode({[1.5]={{}, {1}}})
 """
+SETTINGS = """
+j.encode_sparse_array()|j.encode_sparse_array('on', 3.5, '4')|j.encode_sparse_array(nil, -1)|j.encode_sparse_array(1, 2, 3, 4)
+j.encode_sparse_array(true), j.encode({[20]=1}), j.encode({[5]=1})|j.encode_sparse_array(false, 0), j.encode({[20]=1})
+j.encode_max_depth(1), j.encode({1}), j.encode({{}})|j.decode_max_depth(1), j.decode('[[]]')|j.encode_max_depth('x')
+j.encode_number_precision(3), j.encode({1234.5, {[0.12345]=1}})|j.encode_number_precision(15)|j.encode_keep_buffer('off')
+j.encode_invalid_numbers(true), j.encode({1/0, -1/0, 0/0})|j.encode_invalid_numbers('null'), j.encode(0/0)|j.encode_keep_buffer('null')
+j.decode_invalid_numbers(false), j.decode('[0, -1.5e3]')|j.decode_invalid_numbers(false), j.decode('0x10')|j.decode('[0x10, inf]')
+j.decode_invalid_numbers(false), j.decode('inf')|j.encode_keep_buffer({})|j._NAME, j._VERSION, j.null == cjson.null
+j.encode_number_precision(1), cjson.encode(0.25), j.new().encode(0.25)
+"""
 
 
 def check(both: Comparison, *bodies: str, data: bytes = b"") -> None:
@@ -53,6 +63,13 @@ def test_mistakes_and_edge_cases_are_those_of_redis(redis: socket.socket) -> Non
     both = Comparison(redis)
     for line in MISTAKES.strip().splitlines():
         check(both, *[f"return {{{call}}}" for call in line.split("|")])
+
+
+def test_settings_of_cjson_are_those_of_redis(redis: socket.socket) -> None:
+    """Each instance of the library has its own."""
+    both = Comparison(redis)
+    for line in SETTINGS.strip().splitlines():
+        check(both, *[f"local j = cjson.new() return {{{calls}}}" for calls in line.split("|")])
 
 
 @pytest.mark.slow

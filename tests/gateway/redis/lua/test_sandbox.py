@@ -23,11 +23,11 @@ from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisSer
 
 LONG = pytest.mark.long
 LOOP = "function() while true do end end"
-LIBRARIES = "_G redis string table math coroutine cjson cmsgpack bit struct"
+LIBRARIES = "_G redis string table math os coroutine cjson cmsgpack bit struct"
 # A script whose result stays the same as long as nothing in the sandbox has changed.
 PROBE = script(
     f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do r[#r + 1] = type(next(_G[name])) .. type(_G[name].KEYS) end "
-    "return {r, ('a'):rep(2), cjson.encode{1}, type(redis.call('get', KEYS[1])), ARGV, (pcall(function() return x end))}",
+    "return {r, ('a'):rep(2), cjson.encode{0.25}, type(redis.call('get', KEYS[1])), ARGV, (pcall(function() return x end))}",
     "none",
 )
 
@@ -73,18 +73,21 @@ def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wir
 
 def test_a_script_cannot_escape_the_sandbox(wire: Wire) -> None:
     """No global name, compiled text or bytecode gives access to anything outside."""
-    names = "python os io debug package require module dofile loadfile getfenv setfenv newproxy print"
+    names = "python io debug package require module dofile loadfile getfenv setfenv newproxy print"
     for name in names.split():
         assert "nonexistent global" in wire.call(script(f"return {name}"))
         assert "nonexistent global" in wire.call(script(f"return coroutine.wrap(loadstring('return {name}'))()"))
     assert "unexpected symbol" in wire.call(script("\x1bLuaQ"))
     assert "unexpected symbol" in wire.call(script(r"assert(loadstring('\27LuaQ'))"))
-    for source in ("return load", "return ('').dump(type)"):
-        assert "does not support" in wire.call(script(source))
+    dumped = "local code = string.dump(function() end) assert(load(function() local c = code code = nil return c end))"
+    assert "unexpected symbol" in wire.call(script(dumped))
+    assert [b"clock"] == wire.call(script("local r = {} for name in pairs(os) do r[#r + 1] = name end return r"))
     assert wire.call(script("return getmetatable('') or getmetatable(_G) or getmetatable(bit)")) is None
     assert "too many results" in wire.call(script("return {unpack({}, 0, 2^31 - 1)}"))
     assert "nested more than 100 deep" in wire.call(script("local t = {} t[1] = t t[2] = t return t"))
-    assert wire.call(script("xpcall()")).startswith("ERR sandbox:"), "an error must not show a path"
+    assert wire.call(script("collectgarbage() coroutine.resume()")).startswith("ERR sandbox:"), (
+        "an error must not show a path"
+    )
     assert "stack overflow" in wire.call(script("local function f() f() end f()"))
 
 
@@ -101,7 +104,7 @@ def test_a_script_leaves_nothing_for_the_next(wire: Wire) -> None:
     """`rawset` and `table.insert` get past a read-only table; the probe would see it."""
     clean = wire.call(PROBE)
     for name in LIBRARIES.split():
-        spoil = f"rawset({name}, 'x', 1) table.insert({name}, 1) redis.setresp(3) "
+        spoil = f"rawset({name}, 'x', 1) table.insert({name}, 1) redis.setresp(3) cjson.encode_number_precision(1) "
         assert clean[0] != wire.call(script(spoil + PROBE[1].decode(), "none"))[0]
         assert clean == wire.call(PROBE)
     seed, draw = script("math.randomseed(1)"), script("return math.random(2^30)")
@@ -163,9 +166,9 @@ def test_a_running_script_outlasts_its_deadline() -> None:
 
 
 FUNCTIONS = (
-    "pcall xpcall error rawset rawget next unpack select setmetatable getmetatable loadstring tostring collectgarbage "
+    "pcall xpcall error rawset rawget next unpack select setmetatable getmetatable load loadstring pairs tostring collectgarbage "
     "redis.call redis.pcall redis.sha1hex redis.error_reply redis.setresp cjson.encode cjson.decode cmsgpack.pack "
-    "struct.pack struct.unpack cmsgpack.unpack_one "
+    "cjson.new cjson.encode_sparse_array redis.acl_check_cmd struct.pack struct.unpack cmsgpack.unpack_one "
     "cmsgpack.unpack bit.tohex bit.band string.rep string.format string.gsub string.find string.byte table.insert "
     "table.concat table.sort table.foreach coroutine.wrap coroutine.create coroutine.resume coroutine.yield math.randomseed"
 )

@@ -61,7 +61,7 @@ def test_a_script_in_a_batch_does_not_get_the_rights_or_values_of_another_user(
     servers.by_node[servers.nodes.lead()]._speculator._backoffs.clear()
     pipelines, wires = [[reading(user, "bob:{t}s")] for user in users], [servers.signed_in(user) for user in users]
     first, foreign, last = servers.together(*pipelines, wires=wires)
-    assert (b"bob", True, b"bob") == (first, "can't access" in foreign, last)
+    assert (b"bob", True, b"bob") == (first, "No permissions" in foreign, last)
     assert [(servers.auth.authorizer.table.users[user].id, {f"{user}:{{t}}s".encode()}) for user in users] == groups
 
 

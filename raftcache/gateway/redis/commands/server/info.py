@@ -22,6 +22,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fan
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import STRINGS
 from raftcache.gateway.redis.protocol.replies import text, verbatim
+from raftcache.gateway.redis.state.client_socket import NoSocket
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
@@ -98,10 +99,11 @@ class InfoCommand:
             wanted.add("commandstats")
         if not client.access.may_monitor():
             wanted -= {"stats", "cpu", "commandstats", "errorstats"}
-        if not wanted & {"keyspace", "memory", "stats"}:
-            return self._reply(client, wanted, None)
         # A client that asks for the counts by name would misread a reply without them.
         needs_counts = bool(named & {"keyspace", "memory"})
+        is_in_script = isinstance(client.connection, NoSocket)
+        if not wanted & {"keyspace", "memory", "stats"} or (is_in_script and not needs_counts):
+            return self._reply(client, wanted, None)
         counts: dict[int, KeyCounts] = {}
 
         def on_counted(done: Callable[[object], None], failure: object) -> None:

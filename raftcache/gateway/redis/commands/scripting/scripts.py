@@ -1,47 +1,40 @@
-"""The scripting commands: EVAL, EVALSHA and SCRIPT.
+"""The commands that run scripts and functions, and those on the script cache: EVAL, EVALSHA, FCALL and SCRIPT.
 
 The client's node caches the scripts and turns EVALSHA into EVAL, so it can always give a leader the source. At the
 slot's leader, a script is one command of a `LeaderCall`: the `LuaInterpreter` runs it, and its `redis.call`s run on a
 `SlotView`. Only their effect enters the log. A script first gets a speculative run, together with the scripts that
-follow it in its batch (see `lua.speculation`).
-
-A refusal that Redis does not have ends the script without effect, even inside `redis.pcall`.
+follow it in its batch (see `lua.speculation`). FCALL takes the same path, but the node that runs it finds the code in its
+own cluster metadata (see `functions`).
 
 SCRIPT LOAD and SCRIPT FLUSH go to all nodes, because behind a load balancer the following EVALSHA may reach any of
 them.
 
-Each user has its own part of the cache and its own Lua process. A script can use the keys and channels that its user can
-use, whether it has declared them or not.
+Each user has its own part of the cache and its own Lua process.
 """
 
-import hashlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError
-from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
+from raftcache.errors import BatchTooLarge, NotCached, RaftCacheError, Unavailable
+from raftcache.gateway.redis.commands.scripting.bridge import ScriptBridge, ScriptContext
+from raftcache.gateway.redis.commands.scripting.sources import FunctionIndex, Script, parse_script
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     STEP_ARGUMENTS_MAX,
     CommandCall,
-    CommandTable,
     DeferredReply,
     RedisCommand,
     RequiredRight,
-    SteppedReply,
-    Steps,
 )
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.limits import PAUSE_BYTES, WORK_UNIT_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import (
-    NO_ARGUMENTS,
     OPTIONS,
     STRING,
     STRINGS,
@@ -62,12 +55,9 @@ from raftcache.gateway.redis.lua.speculation import (
 from raftcache.gateway.redis.protocol.replies import (
     CommandError,
     EncodedReply,
-    UnknownCommand,
-    WrongArity,
     is_error,
     keyword,
     refusal,
-    text,
 )
 from raftcache.gateway.redis.protocol.rpcs import FLUSH_SCRIPTS, LOAD_SCRIPT
 from raftcache.gateway.redis.state.broadcast import Broadcast
@@ -79,153 +69,16 @@ RIGHTS_CACHED_MAX: Final = 256
 """The most decoded `KeyRights` that a leader caches. Beyond that, all are forgotten."""
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """The maximum encoded size of `KeyRights` that are cached. Larger rights are decoded again for each script."""
-WORK_UNIT_ARGUMENTS: Final = 8
-"""So many arguments of a `redis.call` count as a unit of work. Unlike a client's arguments, no other limit sums them."""
 SCRIPTS_CPU_LIMITS: Final = 180
 """A call starts no script after this many times `redis.script_cpu_ms`, or the default if that is more. That is about as
 long as one script may take, and the call holds up its slot meanwhile.
 """
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
-_FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
-
-
-class _ScriptBridge:
-    """Answers the requests of one running script, above all its `redis.call`s, which it runs on a `SlotView`."""
-
-    def __init__(
-        self, table: CommandTable, view: SlotView, source: bytes, name: bytes, rights: KeyRights | None, *, writes: bool
-    ) -> None:
-        """`rights` are those of the script's user, or None while access control is off."""
-        self._table = table
-        self._view = view
-        self._source = source
-        self._name = name
-        self._rights = rights
-        self._writes = writes
-        self._outcome: EncodedReply | RaftCacheError | None = None
-        """The refusal, or the error of a posted call, that has ended the script. Whatever it does later is ignored."""
-        self._steps: SteppedReply | None = None
-        """The long command that the script has called and that has paused, or None."""
-
-    def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Passes the script's `outcome` to `done`, unless the script has ended earlier."""
-        done(self._outcome or outcome)
-
-    def is_suspended(self) -> bool:
-        """Returns whether the command that the script has called waits for the disk."""
-        return self._view.is_suspended
-
-    def respond(self, request: list[bytes]) -> list[bytes] | None:
-        """Implements `ScriptRun.respond`. `missing` reports a feature that the sandbox lacks."""
-        kind = request[0]
-        if kind == b"missing":
-            self._outcome = self._outcome or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
-        if self._outcome is not None:
-            return []
-        if kind == b"source":
-            return [_parse_shebang(self._source)[0]]
-        if kind == b"name":
-            return [self._name]
-        try:
-            if kind == b"sha1":
-                digest = self._step(self._steps or SteppedReply(_sha1_in_steps(request[1], self._view.meter)))
-                return [digest] if isinstance(digest, bytes) else None
-            protocol = 3 if request[1] == b"3" else 2
-            reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
-            if self._steps is not None:
-                return None
-            data = self._view.meter.encode(reply, protocol, kept=False)
-        except RaftCacheError as refused:
-            # The traceback would keep the command's memory in a reference cycle.
-            self._outcome = refused.with_traceback(None)
-            return []
-        if kind == b"post" and is_error(data):
-            line = int.from_bytes(request[1][:4], "little")
-            self._outcome = EncodedReply(b"%b script: %b, on @user_script:%d.\r\n" % (data[:-2], self._name, line))
-        return [data]
-
-    def replay(self, transcript: Transcript) -> bool:
-        """Executes the commands that a script has called in a speculative run, and stops at the first whose reply
-        differs from the predicted one. Returns True if none differs, so that the run's result is valid.
-
-        Raises: `RaftCacheError` if raftcache refuses a command.
-        """
-        for position, arguments in enumerate(transcript.calls):
-            reply = self._call(arguments, 2)
-            if (
-                self._steps is not None
-                or self._view.meter.encode(reply, 2, kept=False) != transcript.predictions[position]
-            ):
-                return False
-        return True
-
-    def _call(self, arguments: list[bytes], protocol: int) -> object:
-        """Runs one `redis.call`, or the first `_step` of a long one. Returns its reply or its `CommandError`."""
-        self._view.protocol = protocol
-        self._view.meter.count_scan(len(arguments) // WORK_UNIT_ARGUMENTS * WORK_UNIT_BYTES)
-        try:
-            self._check(arguments)
-            self._table.on_script_command(self._view, arguments)
-            reply = self._table.run(self._view, arguments)
-        except CommandError as error:
-            return error
-        return self._step(reply) if isinstance(reply, SteppedReply) else reply
-
-    def _step(self, steps: SteppedReply) -> object:
-        """Runs one step of a long command, and keeps it in `_steps` if it pauses again."""
-        self._steps = None
-        reply = steps.step()
-        self._steps = steps if reply is steps else None
-        return reply
-
-    def _check(self, arguments: list[bytes]) -> None:
-        """Checks that the script may call this command on these keys.
-
-        Raises: `CommandError` where Redis would reject the call too; `InvalidRequest` where only raftcache does.
-        """
-        try:
-            command = self._table.find(arguments)
-        except CommandError as error:
-            given, *rest = arguments
-            name = text(given).lower()
-            if name in UNSUPPORTED:
-                raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
-            if isinstance(error, UnknownCommand):
-                raise CommandError("ERR Unknown Redis command called from script") from None
-            if isinstance(error, WrongArity):
-                raise CommandError("ERR Wrong number of args calling Redis command from script") from None
-            raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(rest[0])}'") from None
-        if "noscript" in command.flags:
-            raise CommandError("ERR This Redis command is not allowed from script")
-        if command.writes and not self._writes:
-            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-        if self._rights is not None and command.run is not None:
-            self._check_rights(self._rights, command, arguments)
-
-    def _check_rights(self, rights: KeyRights, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Raises `CommandError`, which names the user and the missing right, unless `rights` allow the call."""
-        if command.needs is RequiredRight.KEYS:
-            what = "access at least one of the keys mentioned in the command arguments"
-            forbidden = rights.forbidden_on_keys(command, arguments, command.keys(arguments))
-        elif command.needs is RequiredRight.PUBLISH:
-            what = "publish to the channel mentioned in the command"
-            _, channel, _ = arguments
-            forbidden = rights.forbidden_on_channel(channel)
-        else:
-            what = "run this command or subcommand"
-            forbidden = (
-                "" if command.needs is RequiredRight.USER or command.lists_keys else "run this command in a script"
-            )
-        if forbidden:
-            self._view.forbidden = forbidden
-            raise CommandError(
-                f"ERR The user executing the script can't {what}: user {rights.user} may not {forbidden}"
-            )
 
 
 class ScriptCommands:
-    """Implements EVAL, EVALSHA and SCRIPT for one node."""
+    """Implements EVAL, EVALSHA, FCALL and SCRIPT for one node."""
 
     def __init__(
         self,
@@ -233,11 +86,13 @@ class ScriptCommands:
         cache: ScriptCache,
         interpreter: LuaInterpreter,
         speculator: Speculator,
-        table: CommandTable,
+        context: ScriptContext,
     ) -> None:
         self._interpreter = interpreter
         self._speculator = speculator
-        self._table = table
+        self._context = context
+        self._table = context.table
+        self._functions = FunctionIndex({})
         self._cache = cache
         self._clock = env.gateway.clock
         self._scripts_ms_max = SCRIPTS_CPU_LIMITS * max(env.settings.script_cpu_ms, RedisSection().script_cpu_ms)
@@ -261,7 +116,6 @@ class ScriptCommands:
             ),
             RedisCommand("script|exists", "noscript", STRINGS, serve=self._exists, needs=RequiredRight.SCRIPTS),
             RedisCommand("script|flush", "noscript", OPTIONS, serve=self._flush, needs=RequiredRight.SCRIPTS),
-            RedisCommand("script|kill", "noscript", NO_ARGUMENTS, serve=_kill, needs=RequiredRight.SCRIPTS),
         ]
         for suffix, flags, may_write in [("", writing, True), ("_ro", reading, False)]:
             commands += [
@@ -283,11 +137,38 @@ class ScriptCommands:
                     rewrite=self._evalsha_to_eval,
                     needs=RequiredRight.EVAL,
                 ),
+                RedisCommand(
+                    f"fcall{suffix}",
+                    flags,
+                    STRING + STRING + STRINGS.at_least(0) + fixed(may_write=may_write),
+                    self._fcall,
+                    find_keys=_fcall_keys,
+                    needs=RequiredRight.EVAL,
+                ),
             ]
         return commands
 
     def _eval(self, view: SlotView, source: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> object:
-        """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`.
+        name = self._cache.name_of(view.call.user, source)
+        return self._run(view, parse_script(source), name, key_count, inputs, may_write)
+
+    def _fcall(self, view: SlotView, name: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> object:
+        script = self._find_function(view, name, key_count, inputs)
+        return self._run(view, script, script.function, key_count, inputs, may_write)
+
+    def _find_function(self, view: SlotView, name: bytes, key_count: bytes, inputs: list[bytes]) -> Script:
+        """Returns the function of a valid FCALL. Raises: `CommandError`; `Unavailable` if this node's libraries are old."""
+        libraries = view.metadata().libraries
+        if libraries is not self._functions.libraries:
+            self._functions = FunctionIndex(libraries)
+        script = self._functions.find(view.call.user, name)
+        _check_key_count(parse_integer(key_count, "ERR Bad number of keys provided"), inputs)
+        return script
+
+    def _run(
+        self, view: SlotView, script: Script, name: bytes, key_count: bytes, inputs: list[bytes], may_write: bool
+    ) -> object:
+        """Runs a script or function on the keys of `view`. Errors refer to it by `name`.
 
         If the script has already run speculatively, it verifies the transcript and returns the script's reply.
         Otherwise it returns a deferred reply that starts a speculative or an ordinary run.
@@ -300,25 +181,28 @@ class ScriptCommands:
             raise refusal(
                 f"ERR the scripts of the MULTI took over {ms_max} ms, and had no effect (redis.script_cpu_ms)"
             )
-        code, flags = _parse_shebang(source)
+        flags = script.flags
+        is_read_only = flags is not None and b"no-writes" in flags
+        if not (may_write or flags is None or is_read_only):
+            raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
         lookahead = view.lookahead
         transcript: Transcript | None = None
         if view.may_suspend:
             lookahead.transcripts.clear()  # Only an ordinary run can wait.
         elif lookahead.transcripts and lookahead.transcripts[0][0] is view.call.commands[view.position]:
             transcript = lookahead.transcripts.popleft()[1]
-        elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
+        elif lookahead.speculates and (speculative := self._speculate(view, script.key)) is not None:
             return speculative
-        writes = may_write and b"no-writes" not in flags
-        name = self._cache.name_of(view.call.user, source)
-        bridge = _ScriptBridge(self._table, view, source, name, self._rights_of(view.call), writes=writes)
+        writes = may_write and not is_read_only
+        bridge = ScriptBridge(self._context, view, script, name, self._rights_of(view.call), writes=writes)
         if transcript is None:
-            self._speculator.count_ordinary_run(view.call.owner(), code)
-            inputs[:0] = [b"", b"named", name, b"%d" % view.call.protocol, key_count]  # A copy could take 20 ms.
-            return DeferredReply(partial(self._start_script, bridge, view.call, inputs))
+            self._speculator.count_ordinary_run(view.call.owner(), script.key)
+            head = [b"", b"named", script.key if script.function else name, script.mode(view.call.protocol), key_count]
+            inputs[:0] = head  # A copy could take 20 ms.
+            return DeferredReply(partial(self._start_script, bridge, view, inputs))
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
-        self._speculator.back_off(view.call.owner(), code)
+        self._speculator.back_off(view.call.owner(), script.key)
         lookahead.speculates = False
         lookahead.transcripts.clear()
         raise Mispredicted
@@ -337,18 +221,19 @@ class ScriptCommands:
         return rights
 
     def _start_script(
-        self, bridge: _ScriptBridge, call: LeaderCall, request: list[bytes], done: Callable[[object], None]
+        self, bridge: ScriptBridge, view: SlotView, request: list[bytes], done: Callable[[object], None]
     ) -> None:
         """Starts an ordinary run of a script. `request` is its first message to the Lua process."""
-        end = partial(bridge.end, done)
+        call, end = view.call, partial(bridge.end, done)
         script = ScriptRun(
             request, call.sender, call.deadline_ns, bridge.respond, end, call.owner(), bridge.is_suspended
         )
+        script.command = call.commands[view.position]
         self._interpreter.run(script)
 
-    def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
-        """Returns a deferred reply that speculatively runs `code` and the scripts directly after it, if it may."""
-        if not self._speculator.accepts(view.call.owner(), code):
+    def _speculate(self, view: SlotView, key: bytes) -> DeferredReply | None:
+        """Returns a deferred reply that speculatively runs the script `key` and those directly after it, if it may."""
+        if not self._speculator.accepts(view.call.owner(), key):
             return None
         group = ScriptGroup(view.call.owner(), view.call.deadline_ns)
         scripts: list[list[bytes]] = []
@@ -376,20 +261,21 @@ class ScriptCommands:
             # An EVALSHA that was not rewritten has no source.
             if command.needs is not RequiredRight.EVAL or command.rewrite is not None:
                 return False
-            _, source, *counted_inputs = arguments
-            code, keys = _parse_shebang(source)[0], command.keys(arguments)
-        except CommandError:
+            called, named, key_count, *inputs = arguments
+            is_function, keys = keyword(called).startswith(b"FCALL"), command.keys(arguments)
+            script = self._find_function(view, named, key_count, inputs) if is_function else parse_script(named)
+        except (CommandError, Unavailable):
             return False
-        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.owner(), code):
+        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.owner(), script.key):
             return False
         for key in keys:
             if key not in group.keys:
                 item = view.peek(key, VALUE_BYTES_MAX)
                 if item is not None and (item.value_type is not ValueType.STRING or len(item.value) > VALUE_BYTES_MAX):
-                    self._speculator.back_off(view.call.owner(), code)
+                    self._speculator.back_off(view.call.owner(), script.key)
                     return False
                 group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)
-        group.add_script([code, b"3" if protocol == 3 else b"2", *counted_inputs], size)
+        group.add_script([script.key, script.mode(protocol), key_count, *inputs], size)
         return True
 
     def _start_group(
@@ -447,7 +333,7 @@ class ScriptCommands:
     def _load(self, client: RedisClient, source: bytes) -> object:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         user = _user_of(client)
-        request = [_parse_shebang(source)[0]]
+        request = [parse_script(source).code]
         deadline_ns = client.env.gateway.clock.monotonic_ns() + client.env.settings.deadline_ns
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
@@ -478,17 +364,6 @@ class ScriptCommands:
         return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))
 
 
-def _sha1_in_steps(data: bytes, meter: CostMeter) -> Steps:
-    """Runs `redis.sha1hex`."""
-    digest = hashlib.sha1(usedforsecurity=False)
-    meter.count_scan(len(data))
-    for at in range(0, len(data), PAUSE_BYTES):
-        if at:
-            yield
-        digest.update(data[at : at + PAUSE_BYTES])
-    return digest.hexdigest().encode()
-
-
 def _user_of(client: RedisClient) -> int:
     return client.access.permissions.user_id
 
@@ -503,42 +378,25 @@ def _noscript(view: SlotView, sha: bytes, key_count: bytes, inputs: list[bytes],
     raise CommandError(_NOSCRIPT)
 
 
-def _kill(client: RedisClient) -> object:
-    """Runs SCRIPT KILL, which always fails with NOTBUSY, because scripts are stopped by their CPU limit instead."""
-    raise CommandError("NOTBUSY No scripts in execution right now.")
-
-
 def _eval_keys(script: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> list[bytes]:
     """Returns the keys that an EVAL or EVALSHA declares, without empty strings, which some libraries send as
     placeholders. Raises: `CommandError` if their number is invalid.
     """
     count = parse_integer(key_count)
+    _check_key_count(count, inputs)
+    return [key for key in paced(inputs[:count]) if key]
+
+
+def _fcall_keys(function: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> list[bytes]:
+    """Is `_eval_keys` for FCALL. The leader reports an invalid number, after it has looked for the function."""
+    try:
+        return _eval_keys(function, key_count, inputs, may_write)
+    except CommandError:
+        return []
+
+
+def _check_key_count(count: int, inputs: list[bytes]) -> None:
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
     if count > len(inputs):
         raise CommandError("ERR Number of keys can't be greater than number of args")
-    return [key for key in paced(inputs[:count]) if key]
-
-
-def _parse_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
-    """Returns a script's code without a first line such as `#!lua flags=a,b`, and the flags of that line.
-
-    Raises: `CommandError` if the line is invalid.
-    """
-    if not source.startswith(b"#!"):
-        return source, []
-    line, newline, code = source.partition(b"\n")
-    if not newline or len(line) > 1024:
-        raise CommandError("ERR Invalid script shebang")
-    engine, *options = line.split()
-    if engine != b"#!lua":
-        raise CommandError(f"ERR Unexpected engine in script shebang: {text(engine)}")
-    flags: list[bytes] = []
-    for option in options:
-        if not option.startswith(b"flags="):
-            raise CommandError(f"ERR Unknown lua shebang option: {text(option)}")
-        flags += option.removeprefix(b"flags=").split(b",")
-    for flag in flags:
-        if flag not in _FLAGS:
-            raise CommandError(f"ERR Unexpected flag in script shebang: {text(flag)}")
-    return newline + code, flags
