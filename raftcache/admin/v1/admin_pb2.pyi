@@ -2593,19 +2593,23 @@ class CopyAuthTableResponse(_message.Message):
 
     AUTH_TABLE_FIELD_NUMBER: _builtins.int
     CRC32C_FIELD_NUMBER: _builtins.int
+    LIBRARIES_FIELD_NUMBER: _builtins.int
     auth_table: _builtins.bytes
     """The users, roles and tokens, and whether access control is on, in the form that BeginRestore takes."""
     crc32c: _builtins.int
-    """The CRC-32C of `auth_table`."""
+    """The CRC-32C of `auth_table` followed by `libraries`."""
+    libraries: _builtins.bytes
+    """The libraries of Redis functions, which may belong to these users, in the form that BeginRestore takes."""
     def __init__(
         self,
         *,
         auth_table: _builtins.bytes = ...,
         crc32c: _builtins.int = ...,
+        libraries: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "crc32c", b"crc32c"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "crc32c", b"crc32c", "libraries", b"libraries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2673,6 +2677,7 @@ class BeginRestoreRequest(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     SAVED_MS_FIELD_NUMBER: _builtins.int
     AUTH_TABLE_FIELD_NUMBER: _builtins.int
+    LIBRARIES_FIELD_NUMBER: _builtins.int
     backup: _builtins.int
     """The backup's number."""
     revision: _builtins.int
@@ -2681,6 +2686,8 @@ class BeginRestoreRequest(_message.Message):
     """When it was saved, in milliseconds since 1970."""
     auth_table: _builtins.bytes
     """What CopyAuthTable returned for the backup; empty = it has no users. Only the call that begins the restore uses it."""
+    libraries: _builtins.bytes
+    """The libraries of Redis functions that CopyAuthTable returned; empty = there are none. It is used like `auth_table`."""
     def __init__(
         self,
         *,
@@ -2688,10 +2695,11 @@ class BeginRestoreRequest(_message.Message):
         revision: _builtins.int = ...,
         saved_ms: _builtins.int = ...,
         auth_table: _builtins.bytes = ...,
+        libraries: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "backup", b"backup", "revision", b"revision", "saved_ms", b"saved_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "backup", b"backup", "libraries", b"libraries", "revision", b"revision", "saved_ms", b"saved_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3018,7 +3026,9 @@ class RunRedisCommandsRequest(_message.Message):
     """The name of the namespace, which need not be a Redis database. Empty for the default namespace."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisCommand]:
-        """1 to 512 commands on keys, with at most 50,000 arguments together. Scripts are refused, and no command blocks."""
+        """1 to 512 commands on keys, with at most 50,000 arguments together. Scripts are refused, and no command blocks.
+        Or one FUNCTION command, which concerns no namespace.
+        """
 
     def __init__(
         self,

@@ -208,10 +208,14 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
 
 def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], auth: "AuthTable", location: str) -> str:
     """Writes the recovered shards and the users `auth` as a backup into `location`, and returns the backup's name."""
+    from raftcache.catalog.libraries import SAVED_LIBRARIES
     from raftcache.storage.backup.archive import BackupArchive
 
+    libraries = SAVED_LIBRARIES.encode(list(recovery.metadata.libraries.values())).decode()
     now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)
     archive = BackupArchive(location, f"recovered-{now_ms}")
     states = recovery.rebuild_states(findings)
-    archive.save_states(states, cluster=recovery.cluster, settings=settings, auth=auth, now_ms=now_ms)
+    archive.save_states(
+        states, cluster=recovery.cluster, settings=settings, auth=auth, now_ms=now_ms, libraries=libraries
+    )
     return archive.name

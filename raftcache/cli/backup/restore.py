@@ -124,7 +124,11 @@ def restore_backup(
         saved = archive.read_auth(manifest)
         auth = saved if with_users else AuthTable(enabled=saved.enabled)
         begin = admin_pb2.BeginRestoreRequest(
-            backup=manifest.id, revision=revision, saved_ms=manifest.started_ms, auth_table=auth.encode()
+            backup=manifest.id,
+            revision=revision,
+            saved_ms=manifest.started_ms,
+            auth_table=auth.encode(),
+            libraries=manifest.libraries.encode(),
         )
         begun = admin.call_with_retries(begin)
         for message in begun.notes:

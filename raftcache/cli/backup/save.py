@@ -98,16 +98,16 @@ def save_backup(
         if failed or split:
             cluster = _cluster_after_splits(target, manifest.cluster, split)
     with AdminClient(target, manifest.cluster) as admin:
-        auth = _read_auth_table(admin)
+        auth, libraries = _read_auth_table(admin)
     if verify:
-        finish_verified(archive, manifest, auth, bytes_per_second=bytes_per_second)
+        finish_verified(archive, manifest, auth, libraries=libraries, bytes_per_second=bytes_per_second)
     else:
-        archive.finish(manifest, auth)
+        archive.finish(manifest, auth, libraries=libraries)
     return manifest
 
 
 def finish_verified(
-    archive: BackupArchive, manifest: BackupManifest, auth: AuthTable, *, bytes_per_second: int = 0
+    archive: BackupArchive, manifest: BackupManifest, auth: AuthTable, *, libraries: str = "", bytes_per_second: int = 0
 ) -> None:
     """Finishes a backup whose shards are saved: adds the users in `auth`, verifies the files, and marks the backup as
     complete. The mark comes last, so that neither a restore nor the retention policy relies on an unverified backup.
@@ -115,7 +115,9 @@ def finish_verified(
     Raises: `Corruption` after deleting an unfinished backup that is damaged; `ArchiveError`.
     """
     try:
-        archive.finish(manifest, auth, partial(verify_files, archive, bytes_per_second=bytes_per_second))
+        archive.finish(
+            manifest, auth, partial(verify_files, archive, bytes_per_second=bytes_per_second), libraries=libraries
+        )
     except Corruption:
         if not archive.manifest().complete:
             archive.delete()
@@ -160,13 +162,13 @@ def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> a
         time.sleep(BACKUP_COPY_POLL_SECONDS)
 
 
-def _read_auth_table(admin: AdminClient) -> AuthTable:
-    """Returns the cluster's current users, roles and tokens. Raises: `Corruption` if their checksum is wrong."""
+def _read_auth_table(admin: AdminClient) -> tuple[AuthTable, str]:
+    """Returns the cluster's current users, roles and tokens, and its function libraries. Raises: `Corruption`."""
     request = admin_pb2.CopyAuthTableRequest()
     response = admin.call_with_retries(request)
-    if crc32c(response.auth_table) != response.crc32c:
+    if crc32c(response.auth_table + response.libraries) != response.crc32c:
         raise Corruption("the users and roles were damaged in transit")
-    return decode_saved_table(response.auth_table)
+    return decode_saved_table(response.auth_table), response.libraries.decode()
 
 
 def _choose_sources(

@@ -17,6 +17,7 @@ exists without them, and a repeated call does not bring back a user who was dele
 """
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -27,6 +28,7 @@ from raftcache.auth.restore import merge_saved_table
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
+from raftcache.catalog.libraries import Library, restored_libraries
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import NewShard
@@ -122,8 +124,8 @@ class BackupAdmin:
         self._check_backup_request(backup, shard, node)
         await self._peers.call(node, RELEASE_BACKUP_COPY, ReleaseBackupCopyRequest(backup, shard))
 
-    async def auth_table(self, *, always_enabled: bool) -> AuthTable:
-        """Returns the cluster's current users, roles and tokens for a backup, by a linearizable read of the catalog.
+    async def users_and_libraries(self, *, always_enabled: bool) -> tuple[AuthTable, list[Library]]:
+        """Returns the cluster's current users, roles and tokens, and its function libraries, by a linearizable read.
 
         `always_enabled` says that this node's settings make clients sign in even while access control is off. The
         result then has access control switched on, so that a cluster restored without those settings is still
@@ -131,8 +133,9 @@ class BackupAdmin:
 
         Raises: `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """
-        table = (await self._peers.read_metadata()).auth
-        return replace(table, enabled=table.enabled or always_enabled)
+        metadata = await self._peers.read_metadata()
+        table = replace(metadata.auth, enabled=metadata.auth.enabled or always_enabled)
+        return table, list(metadata.libraries.values())
 
     async def report(self, *, age_ms: int | None, interval_ms: int | None) -> None:
         """Updates the backup status in the cluster metadata.
@@ -177,6 +180,7 @@ class BackupAdmin:
         revision: int,
         saved_ms: int,
         auth: AuthTable,
+        libraries: Sequence[Library] = (),
         always_enabled: bool = False,
         origin: JobOrigin = OPERATOR,
     ) -> BegunRestore:
@@ -184,7 +188,8 @@ class BackupAdmin:
         the cluster served clients before, or now has access control on.
 
         `revision` is the highest revision in the backup, `saved_ms` the time at which it was saved, and `auth` its
-        users, which are merged into the cluster's. `always_enabled` is as for `auth_table`.
+        users, which are merged into the cluster's, as are its function `libraries`. `always_enabled` is as for
+        `users_and_libraries`.
 
         Raises: `PreconditionFailed` if the cluster holds keys or leases, has begun to restore another backup, has
         completed a restore, or has users or roles that conflict with the backup's; `Unavailable` if a node does not
@@ -202,7 +207,10 @@ class BackupAdmin:
         def begin(metadata: ClusterMetadata) -> ClusterMetadata:
             if metadata.restore_job is None or metadata.restore_job.spec == RESTORE_AWAITED:
                 merged, notes[:] = merge_saved_table(metadata.auth, auth, always_enabled=always_enabled)
-                metadata = replace(metadata, auth=merged)
+                restored = restored_libraries(libraries, saved=auth, own=metadata.auth, merged=merged)
+                if left_out := len(libraries) - len(restored):
+                    notes.append(f"function libraries of users who were not restored are left out: {left_out}")
+                metadata = replace(metadata, auth=merged).with_libraries(metadata.libraries | restored)
             return _with_restore_begun(begun, origin, now_ms, metadata)
 
         metadata = await self._peers.update_metadata(begin)

@@ -148,12 +148,18 @@ class BackupArchive:
         self._write(MANIFEST, manifest.encode())
 
     def finish(
-        self, manifest: BackupManifest, auth: AuthTable, verify: Callable[[BackupManifest], None] | None = None
+        self,
+        manifest: BackupManifest,
+        auth: AuthTable,
+        verify: Callable[[BackupManifest], None] | None = None,
+        *,
+        libraries: str = "",
     ) -> None:
         """Marks the backup as complete, after storing `auth` (the users, roles and tokens) and removing the files of
         abandoned attempts. An unfinished shard is removed too: it was split, and its children were saved instead.
 
         `verify` is called with the final manifest before that is stored. If it raises, the backup stays unfinished.
+        `libraries` is for `BackupManifest.libraries`.
 
         Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the
         wrong size.
@@ -180,7 +186,7 @@ class BackupArchive:
         if verify is not None:
             verify(replace(manifest, auth=saved, complete=True))
             self._require_unchanged(manifest)
-        manifest.auth, manifest.complete = saved, True
+        manifest.auth, manifest.libraries, manifest.complete = saved, libraries, True
         self._write(MANIFEST, manifest.encode())
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
@@ -189,7 +195,14 @@ class BackupArchive:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
     def save_states(
-        self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], auth: AuthTable, now_ms: int
+        self,
+        states: Iterable[Records],
+        *,
+        cluster: int,
+        settings: dict[str, str],
+        auth: AuthTable,
+        now_ms: int,
+        libraries: str = "",
     ) -> BackupManifest:
         """Writes a complete backup from the local databases in `states`, one for each shard, and from the users and
         roles `auth`. Returns its manifest.
@@ -199,7 +212,7 @@ class BackupArchive:
         manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
         for records in states:
             self.save_shard(manifest, BackupSource(node=RECOVERED, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
-        self.finish(manifest, auth)
+        self.finish(manifest, auth, libraries=libraries)
         return manifest
 
     def delete(self) -> None:

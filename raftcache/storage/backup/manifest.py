@@ -12,9 +12,9 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 3
+FORMAT = 4
 """The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
-users, and version 3 collections, long keys and pinned namespaces.
+users, version 3 collections, long keys and pinned namespaces, and version 4 the data types and functions of Redis 7.4.
 """
 FORMAT_WITHOUT_USERS = 1
 """The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
@@ -79,6 +79,8 @@ class BackupManifest:
     shards: dict[int, SavedShard] = field(default_factory=dict)
     auth: SavedAuth | None = None
     """The file of users, roles and tokens. It is None only in an unfinished backup, and in one of release 0.3.0."""
+    libraries: str = ""
+    """The libraries of Redis functions in the form that a restore passes on, or "" for none. They are read with the users."""
 
     @property
     def parts(self) -> list[BackupPart]:

@@ -111,3 +111,18 @@ def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
     said = run("backup", "restore", str(tmp_path)).stderr
     assert ("a value of 5000 bytes" in said, "limits.value_bytes_max" in said) == (True, True), said
     assert [b"z"] == [key.key for each in requests if each.DESCRIPTOR.name == "RestoreKeysRequest" for key in each.keys]
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are no keys, and travel in the manifest."""
+    old, new = RedisServers(1), RedisServers(1)
+    library = b"#!lua name=lib\nredis.register_function('f', function() return '\xff' end)"
+    old.connect(old.nodes[1]).call([b"FUNCTION", b"LOAD", library])
+    monkeypatch.setattr(restore, "THREADS", 1)
+    serve_admin_calls(old, monkeypatch, lambda _: None)
+    assert 0 == run("backup", "save", str(tmp_path)).exit_code
+    serve_admin_calls(new, monkeypatch, lambda _: None)
+    assert 0 == run("backup", "restore", str(tmp_path)).exit_code
+    assert b"\xff" == new.connect(new.nodes[1]).call("FCALL f 0")

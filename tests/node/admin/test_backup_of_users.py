@@ -38,16 +38,16 @@ def test_a_node_with_an_old_copy_saves_the_current_users_or_none() -> None:
     nodes.isolate(late := outer_node(nodes))
     set_table(nodes, CLOSED)
     with pytest.raises((DeadlineExpired, Unavailable)):
-        administer(nodes, late.administration.backups.auth_table(always_enabled=False))
+        administer(nodes, late.administration.backups.users_and_libraries(always_enabled=False))
     nodes.heal()
     assert not late.engine.metadata.auth.enabled
-    assert CLOSED == administer(nodes, late.administration.backups.auth_table(always_enabled=False))
+    assert (CLOSED, []) == administer(nodes, late.administration.backups.users_and_libraries(always_enabled=False))
 
 
 def test_a_cluster_that_is_closed_by_its_settings_is_saved_as_closed() -> None:
     """The nodes of the restored cluster may not have those settings."""
     nodes = InProcessCluster(1)
-    assert administer(nodes, nodes.lead().administration.backups.auth_table(always_enabled=True)).enabled
+    assert administer(nodes, nodes.lead().administration.backups.users_and_libraries(always_enabled=True))[0].enabled
 
 
 def test_a_restore_does_not_begin_until_every_node_is_closed() -> None:

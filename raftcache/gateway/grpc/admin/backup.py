@@ -6,6 +6,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
+from raftcache.catalog.libraries import SAVED_LIBRARIES
 from raftcache.catalog.restore import RestoreStage
 from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.ids import NodeId, ShardId
@@ -46,9 +47,10 @@ class BackupService:
         return admin_pb2.ReleaseCopyResponse()
 
     async def copy_auth_table(self, _: admin_pb2.CopyAuthTableRequest) -> admin_pb2.CopyAuthTableResponse:
-        """Returns all users, roles and tokens with the hashes of their secrets, and a CRC-32C, for a backup."""
-        data = (await self._admin.backups.auth_table(always_enabled=self._authorizer.always_enabled)).encode()
-        return admin_pb2.CopyAuthTableResponse(auth_table=data, crc32c=crc32c(data))
+        """Returns all users, roles and tokens with the hashes of their secrets, and all function libraries, for a backup."""
+        table, libraries = await self._admin.backups.users_and_libraries(always_enabled=self._authorizer.always_enabled)
+        data, saved = table.encode(), SAVED_LIBRARIES.encode(libraries)
+        return admin_pb2.CopyAuthTableResponse(auth_table=data, libraries=saved, crc32c=crc32c(data + saved))
 
     async def report_backup(self, request: admin_pb2.ReportBackupRequest) -> admin_pb2.ReportBackupResponse:
         """Records in the cluster metadata that a backup has succeeded, or how often one is expected."""
@@ -70,6 +72,7 @@ class BackupService:
             saved_ms=request.saved_ms,
             origin=caller.job_origin(),
             auth=decode_saved_table(request.auth_table) if request.auth_table else AuthTable(),
+            libraries=SAVED_LIBRARIES.decode(request.libraries or b"[]"),
             always_enabled=self._authorizer.always_enabled,
         )
         return to_message(
