@@ -458,6 +458,12 @@ class KeysBusy(Overloaded):
     case = "KEYS_BUSY"
 
 
+class FieldsDue(Unavailable):
+    """A read has met a hash's field whose expiry is not in the log yet. The leader runs it again, as a write."""
+
+    case = "FIELDS_DUE"
+
+
 class NotCached(Overloaded):
     """A read needs pages that are not in the page cache, and has requested them. The node runs it again."""
 

@@ -27,6 +27,7 @@ from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import (
@@ -79,17 +80,19 @@ class ReplicaReader:
         if replica is None or machine is None or (read_index is None and not replica.is_clock_synced):
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
         self.read_index = read_index
-        self._allows_stale = read_index is not None and read_index.allows_stale
+        self.allows_stale = read_index is not None and read_index.allows_stale
         self._namespaces_epoch = ANY_EPOCH if read_index is None else read_index.namespaces_epoch
-        self._shard_time_ms = replica.clock.now_ms(now_ns)
+        shard_time_ms = replica.clock.now_ms(now_ns)
         if read_index is not None:
-            knows_time = replica.is_clock_synced or self._allows_stale
+            knows_time = replica.is_clock_synced or self.allows_stale
             if not knows_time:
-                self._shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
+                shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
             read_index.first_machine = read_index.first_machine or machine
             is_fresh = machine is read_index.first_machine and machine.applied_index >= read_index.index
             if not is_fresh or (machine.expiring and not knows_time):
                 raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
+        self.shard_time_ms: int = max(shard_time_ms, machine.clock_ms)
+        """The shard time of the reads."""
         self._engine = engine
         self.wait_for_pages: Callable[[], None] | None = None
         """Called by a read that has requested pages. The read is tried again when it returns."""
@@ -125,7 +128,7 @@ class ReplicaReader:
         if (
             replica.stopped
             or (self.read_index is None and not (replica.is_leader and replica.raft.term == self._term))
-            or (replica.raft.log.write_stalled and not (replica.is_leader or self._allows_stale))
+            or (replica.raft.log.write_stalled and not (replica.is_leader or self.allows_stale))
             or replica.machine is not self._machine
             or self._engine.pending.closed
             or self._engine.local(replica.shard) is not replica
@@ -158,9 +161,9 @@ class ReplicaReader:
 
     def read_key(self, operation: KeyOperation, slot: Slot) -> GetResult:
         """Returns the result of a `Get` or `TimeToLive`. Raises: `WrongShard`, `NamespaceNotFound`, `WrongType`."""
-        result = self._read(operation, slot, self._shard_time_ms)
+        result = self._read(operation, slot, self.shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        entry, allows_stale = result.entry, self._allows_stale
+        entry, allows_stale = result.entry, self.allows_stale
         if entry is not None:
             needs_entry = entry.sliding_ms > 0 and type(operation) is Get and (allows_stale or needs_renewal(entry))
         else:
@@ -176,10 +179,10 @@ class ReplicaReader:
         self._engine.read_gossip.collect(self._replica)
 
     def _check_complete(self) -> None:
-        if self._allows_stale and self._replica.staleness.caught_up_ns is None:
+        if self.allows_stale and self._replica.staleness.caught_up_ns is None:
             raise Unavailable(f"this node cannot tell yet whether it is missing keys of shard {self._replica.shard}")
 
-    def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
+    def peek(self, key: bytes, namespace: int, *, is_stored_key: bool = False) -> KeyEntry | None:
         """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The
         read is not recorded as a use of the key, and no reply to a client may depend on it.
         """
@@ -188,7 +191,7 @@ class ReplicaReader:
             self.check_replica()
             table.records.nonblocking = True
             try:
-                return table.stored(key, namespace)
+                return table.get_by_stored_key(key, namespace) if is_stored_key else table.stored(key, namespace)
             except NotCached:
                 if self.wait_for_pages is None:
                     raise
@@ -197,6 +200,21 @@ class ReplicaReader:
             finally:
                 table.records.nonblocking = False
             self.wait_for_pages()
+
+    def hashes_due(self, due_ms: int, most: int) -> list[tuple[int, bytes]]:
+        """Returns the namespace and key of up to `most` hashes with a field that expires by the shard time `due_ms`.
+        The namespaces get equal shares, in random order.
+        """
+        machine = self._machine
+        orders = machine.expiries.hashes
+        due = [each for each in orders if orders[each].first(due_ms, 1) and not machine.namespaces.is_dropped(each)]
+        self.random.shuffle(due)
+        found: list[tuple[int, bytes]] = []
+        for namespace in due[:most]:
+            for key in orders[namespace].first(due_ms, max(1, most // len(due))):
+                entry = self.peek(key, namespace, is_stored_key=True) if len(key) > PLAIN_KEY_BYTES_MAX else None
+                found.append((namespace, key if entry is None else entry.key))
+        return found
 
     def is_cold(self) -> bool:
         """Returns whether reads had to wait for the disk recently."""
@@ -259,7 +277,7 @@ class ReplicaReader:
 
         Raises: `NamespaceNotFound`.
         """
-        result = self._read(operation, SHARD_WIDE, self._shard_time_ms if hide_due else 0)
+        result = self._read(operation, SHARD_WIDE, self.shard_time_ms if hide_due else 0)
         assert isinstance(result, (ScanResult, ListKeysResult)), f"a scan returned {type(result).__name__}"
         self._note_read()
         return result, self._machine.table.work_bytes - self._work_before_read

@@ -161,6 +161,8 @@ class Env:
     """The hits, misses, evictions and expirations that this node has counted in each namespace."""
     open_commits: set[bytes] = field(default_factory=set)
     """The ids of the commits whose parts this node is logging. `PageGc` leaves those alone."""
+    field_expirers: list[Callable[[ShardId, int], None]] = field(default_factory=list)
+    """Called at each tick with a shard that this node leads and its shard time, if fields of its hashes have expired."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER

@@ -29,7 +29,13 @@ from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
-from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, last_page_number_of
+from raftcache.statemachine.model.collection_records import (
+    GARBAGE,
+    PAGES,
+    garbage_of_root,
+    last_page_number_of,
+    shift_field_times,
+)
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
@@ -257,9 +263,8 @@ def _records_to_restore(
         if not head.owns(slot):
             continue
         if (number in names or number in (FENCES, PAGES, GARBAGE)) and not entry.lease:
-            saved = admin_pb2.SavedKey(
-                key=entry.key, value=entry.root or entry.value, version=entry.version, is_root=bool(entry.root)
-            )
+            value = shift_field_times(entry.root, head.day_offset_ms) or entry.value
+            saved = admin_pb2.SavedKey(key=entry.key, value=value, version=entry.version, is_root=bool(entry.root))
             if entry.expiry_ms:
                 saved.expire_at_ms, saved.sliding_ttl_ms = head.wall_clock_expiry(entry.expiry_ms), entry.sliding_ms
             yield number, saved

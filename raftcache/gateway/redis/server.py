@@ -26,8 +26,10 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort
+from raftcache.gateway.redis.commands.collections import lists, sets, sort
 from raftcache.gateway.redis.commands.collections.geo import positions, search
+from raftcache.gateway.redis.commands.collections.hashes import fields, ttls
+from raftcache.gateway.redis.commands.collections.hashes.expirer import FieldExpirer
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
 from raftcache.gateway.redis.commands.collections.streams import info as stream_info
@@ -80,6 +82,7 @@ class RedisServer:
             gateway, node, self.table, env.schedule, loop.call_later, limiter.on_bug, settings, self._waiters
         )
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
+        node.env.field_expirers[:] = [FieldExpirer(env, self._executor).on_fields_due]
         self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
         self._interpreter = LuaInterpreter(
@@ -98,7 +101,8 @@ class RedisServer:
             *bitmaps.COMMANDS,
             *hyperloglog.COMMANDS,
             *keys.COMMANDS,
-            *hashes.COMMANDS,
+            *fields.COMMANDS,
+            *ttls.COMMANDS,
             *lists.COMMANDS,
             *sets.COMMANDS,
             *sort.COMMANDS,

@@ -6,10 +6,10 @@ elements as if they were all.
 
 from itertools import groupby
 
+from raftcache.statemachine.collections.collection import fields_of_root
 from raftcache.statemachine.collections.nodes import Branch, TreeNode, decode_fields, node_of
 from raftcache.statemachine.model.collection_records import (
     PAGES,
-    ROOT_HEAD,
     id_of_root,
     last_page_number_of,
     page_prefix,
@@ -61,7 +61,7 @@ def _pages_of(table: KeyTable, entry: KeyEntry, prefix: bytes) -> set[int] | Non
     Returns None if a page is missing, or if its item count or size differs from what its parent branch records.
     """
     numbers: set[int] = set()
-    nodes: list[TreeNode] = [node_of(*top) for top in decode_fields(entry.root[ROOT_HEAD.size :])[3:]]
+    nodes: list[TreeNode] = [node_of(*top) for top in fields_of_root(entry.root)[3:]]
     while nodes:
         node = nodes.pop()
         if not isinstance(node, Branch):

@@ -36,6 +36,7 @@ from raftcache.statemachine.model.layout import (
     data_prefix,
     decode_record,
     expiry_of,
+    field_expiry_of,
     namespace_of,
     slot_of_record,
     table_end,
@@ -121,7 +122,9 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         if not state.has_metadata and not machine.time_of_day_ms:
             # Without the wall-clock time, nobody can tell when a key with a TTL expires.
             stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
-            partial.lose([_whole_key(key, record) for key, record in stored if expiry_of(record)])
+            partial.lose(
+                [_whole_key(key, record) for key, record in stored if expiry_of(record) or field_expiry_of(record)]
+            )
             machine.flush()
         partial.lose(check_collections(machine.table))
         machine.flush()

@@ -80,6 +80,7 @@ class KeyExpirer:
         requests: PendingRequests,
         proposals: InternalProposals,
     ) -> None:
+        self._field_expirers = env.field_expirers
         self._clock = env.clock
         self._registry = registry
         self._ready_queue = ready_queue
@@ -107,12 +108,22 @@ class KeyExpirer:
                 added = machine.expiries.added
                 removal = self._removals[replica] = before.get(replica) or ExpiryProgress(added)
                 removal.budget_keys, removal.added = max(0, added - removal.added), added
-                if machine.expiries.namespaces_due(replica.clock.now_ms(now_ns) + self._soon_ms):
+                expiries, now_ms = machine.expiries, replica.clock.now_ms(now_ns)
+                if expiries.namespaces_due(now_ms + self._soon_ms) or expiries.has_fields_due(now_ms + self._soon_ms):
                     self._due_soon.append(replica)
-                    shards_due += bool(machine.expiries.namespaces_due(replica.clock.now_ms(now_ns)))
+                    shards_due += bool(expiries.namespaces_due(now_ms))
+                    self._maybe_expire_fields(replica, machine, now_ms)
         for replica, removal in self._removals.items():
             removal.budget_keys += max(1, REMOVALS_PER_TICK // max(1, shards_due))
             self._remove_some(replica, removal)
+
+    def _maybe_expire_fields(self, replica: Replica, machine: StateMachine, now_ms: int) -> None:
+        """Has the Redis server remove the expired fields of hashes. During a restore their pages may be missing."""
+        if machine.expiries.has_fields_due(now_ms) and not (
+            self._registry.restoring or self._space.delete_refusal(replica)
+        ):
+            for on_due in self._field_expirers:
+                on_due(replica.shard, now_ms)
 
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
         """Proposes the next `Expire` command, within the shard's budget of removals for this tick. An idle shard gets

@@ -8,7 +8,8 @@ split and merge are no part of the log's format. `docs/how-it-works/collections.
 - `bitmap`: a long string, as chunks in one tree.
 - `element_list`: a list in one tree.
 - `sorted_set`: members in the order of their scores, in two trees.
-- `field_map`: an unordered map in one tree. It is a hash, a set, or the members of a sorted set.
+- `hash`: fields with values and TTLs, in one tree or three.
+- `field_map`: an unordered map in one tree. It is the values of a hash, a set, or the members of a sorted set.
 - `consumer_groups`: the groups of a stream, with their consumers and pending entries, in two further trees.
 - `stream`: entries in the order of their ids, in one tree.
 - `collection`: the trees of one key, and their encoding as a root and pages.

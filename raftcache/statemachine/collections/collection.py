@@ -1,6 +1,6 @@
 """The value of a key that holds a hash, a set, a list, a sorted set or a stream, while a leader reads or changes it.
 
-Its root, which is stored with the key, is `ROOT_HEAD` followed by one MessagePack array:
+Its root, which is stored with the key, is `ROOT_HEAD`, the `FieldTimes` of a hash with TTLs, and one MessagePack array:
 
     [[event, ...], seed, state, [level, top node], ...]      one pair for each tree
 
@@ -14,8 +14,9 @@ from typing import Any, Final
 from raftcache.statemachine.collections.nodes import decode_fields, encode_fields
 from raftcache.statemachine.collections.pager import Pager, PageSource
 from raftcache.statemachine.collections.tree import CountedTree, decode_tree, empty_tree
-from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.collection_records import ROOT_HEAD, field_times_of_root
 from raftcache.statemachine.model.results import VALUE_TYPES, ValueType
+from raftcache.statemachine.model.ttl import FIELD_TIMES_BYTES, FieldTimes
 
 UNCOUNTED_GROUP_BYTES_MAX: Final = 4 << 20
 """A quota does not count this much of a stream's consumer groups, or as much as its entries take if that is less. It is
@@ -52,6 +53,8 @@ class Collection:
         """Extra data that is specific to the collection's type, such as the last id of a stream."""
         self.events: list[bytes] = []
         """The distinct names of the keyspace events, such as `hset`, of all changes since the collection was read."""
+        self.field_times: FieldTimes | None = None
+        """When the fields of a hash expire, or None if none has a TTL."""
         self.stored_footprint = 0
         """The bytes charged to the quota for the collection when it was read, or 0 if it is new."""
 
@@ -70,12 +73,12 @@ class Collection:
         pager = self.pager.fork(source)
         fork = Collection(self.value_type, self.id, pager, [tree.fork(pager) for tree in self.trees])
         fork.seed, fork.state, fork.events = self.seed, self.state, self.events.copy()
-        fork.stored_footprint = self.stored_footprint
+        fork.stored_footprint, fork.field_times = self.stored_footprint, self.field_times
         return fork
 
     def copy_to(self, copy: "Collection") -> None:
         """Adds all elements to `copy`, a new collection of the same type."""
-        copy.seed, copy.state = self.seed, self.state
+        copy.seed, copy.state, copy.field_times = self.seed, self.state, self.field_times
         copy.add_trees(len(self.trees))
         for at, tree in enumerate(self.trees):
             target = copy.trees[at]
@@ -108,6 +111,8 @@ class Collection:
         if self.value_type is ValueType.STREAM:
             footprint -= min(sum(footprints[1:]), footprints[0], UNCOUNTED_GROUP_BYTES_MAX)
         head = ROOT_HEAD.pack(self.value_type, footprint, self.id, self.pager.last_number)
+        if self.field_times is not None:
+            head += self.field_times.encode()
         return EncodedCollection(head + encode_fields(fields), sorted(self.pager.freed), footprint)
 
 
@@ -125,13 +130,21 @@ def new_collection(value_type: ValueType, collection_id: bytes, source: PageSour
 def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Collection:
     """Returns the collection with this encoded `root`. `page_bytes` is the target size of the pages that it writes."""
     type_number, footprint, collection_id, last_number = ROOT_HEAD.unpack_from(root)
-    fields = decode_fields(root[ROOT_HEAD.size :])
+    fields = fields_of_root(root)
     pager = Pager(source, page_bytes, last_number, [])
     collection = Collection(
         VALUE_TYPES[type_number], collection_id, pager, [decode_tree(pager, top) for top in fields[3:]]
     )
     collection.seed, collection.state, collection.stored_footprint = fields[1], fields[2], footprint
+    collection.field_times = field_times_of_root(root)
     return collection
+
+
+def fields_of_root(root: bytes) -> list[Any]:
+    """Returns the decoded array of `root`."""
+    at = ROOT_HEAD.size + (0 if field_times_of_root(root) is None else FIELD_TIMES_BYTES)
+    fields: list[Any] = decode_fields(root[at:])
+    return fields
 
 
 def length_of_root(root: bytes) -> int:
@@ -141,5 +154,5 @@ def length_of_root(root: bytes) -> int:
 
 def events_of_root(root: bytes) -> list[bytes]:
     """Returns the names of the keyspace events, such as `hset`, of the write that stored `root`."""
-    events: list[bytes] = decode_fields(root[ROOT_HEAD.size :])[0]
+    events: list[bytes] = fields_of_root(root)[0]
     return events

@@ -5,14 +5,18 @@ from collections.abc import Iterator
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.stream import EntryStream, format_id
 from raftcache.statemachine.model.results import ValueType
 
 
-def elements_of(collection: Collection, lo: int, hi: int) -> Iterator[list[bytes]]:
+def elements_of(collection: Collection, lo: int, hi: int, now_ms: int = 0) -> Iterator[list[bytes]]:
     """Yields the elements of a collection at the positions `[lo, hi)`, each as a list of strings: a hash's field and
     value, a member of a set or a list, a sorted set's member and score, or a stream entry's id with its fields and values.
+
+    A hash's field with a TTL also has its Unix time of expiry in milliseconds. It is left out if it has expired for
+    good, or by the shard time `now_ms`, but still has a position.
     """
     if collection.value_type is ValueType.LIST:
         for members in ElementList(collection).chunks(lo, hi):
@@ -23,7 +27,12 @@ def elements_of(collection: Collection, lo: int, hi: int) -> Iterator[list[bytes
     elif collection.value_type is ValueType.STREAM:
         for entries in EntryStream(collection).chunks(lo, hi):
             yield from [[format_id(entry_id), *fields] for entry_id, fields in entries]
+    elif collection.value_type is ValueType.SET:
+        for members, _ in FieldMap(collection).chunks(lo, hi):
+            yield from [[member] for member in members]
     else:
-        is_set = collection.value_type is ValueType.SET
-        for members, values in FieldMap(collection).chunks(lo, hi):
-            yield from [[member] if is_set else [member, values[at]] for at, member in enumerate(members)]
+        hashed = Hash(collection, now_ms)
+        for names, values in hashed.chunks(lo, hi):
+            for at, name in enumerate(names):
+                ttl = hashed.ttl(name)
+                yield [name, values[at]] if ttl is None else [name, values[at], b"%d" % ttl[1]]

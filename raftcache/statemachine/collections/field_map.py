@@ -35,19 +35,27 @@ SMALL_ELEMENT_BYTES_MAX: Final = 64
 
 
 class FieldMap:
-    """A map of fields to values, both byte strings, in the first tree of a collection. A small map is a single leaf. A
+    """A map of fields to values, both byte strings, in one tree of a collection. A small map is a single leaf. A
     larger one has pages, in which each field is prefixed with its hash and sorted by it.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """
 
-    def __init__(self, collection: Collection) -> None:
+    def __init__(self, collection: Collection, tree: int = 0) -> None:
         self.collection = collection
-        self._tree = collection.trees[0]
+        self._tree = collection.trees[tree]
 
     def length(self) -> int:
         """Returns the number of fields."""
         return self._tree.count
+
+    def stored_length(self) -> int:
+        """Returns the number of fields, including the expired ones of a `Hash`."""
+        return self._tree.count
+
+    def is_expired(self, field: bytes) -> bool:
+        """Returns whether `field` has expired and is still stored, which happens only in a `Hash`."""
+        return False
 
     def get(self, field: bytes) -> bytes | None:
         """Returns the value of `field`, or None if the map does not have it."""
@@ -101,7 +109,7 @@ class FieldMap:
         return old
 
     def item_at(self, rank: int) -> Item:
-        """Returns the field and the value at position `rank` of the map's own order, which must be below `length`."""
+        """Returns the field and the value at position `rank` of the map's own order, below `stored_length`."""
         key, value = self._tree.item_at(rank)
         return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
 
@@ -122,7 +130,7 @@ class FieldMap:
         fields and values total `bytes_max` bytes.
 
         A scan begins with the cursor 0, and has ended when it gets 0 back. A field that exists throughout the scan is
-        returned at least once. A small map is returned whole.
+        returned at least once. A small map is returned whole. Expired fields are returned too.
         """
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:

@@ -14,6 +14,8 @@ class ExpiryIndex:
         self._orders: dict[int, ScoredKeySet] = {}
         self.leased: dict[tuple[int, bytes], int] = {}
         """The expiry, in shard time, of each `(namespace, key)` that has both a TTL and a lease."""
+        self.hashes: dict[int, ScoredKeySet] = {}
+        """The hashes whose fields have TTLs, by namespace and scored by their first field's expiry. No set is empty."""
         self.added = 0
         """The number of keys that have gained a TTL since the state was loaded. Expired keys must be removed as fast as
         this number grows.
@@ -25,6 +27,22 @@ class ExpiryIndex:
         if order is None:
             order = self._orders[namespace] = ScoredKeySet()
         return order
+
+    def move_hash(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
+        """Changes the score of a key in `hashes`, where 0 stands for none."""
+        order = self.hashes.get(namespace)
+        if order is None:
+            order = self.hashes[namespace] = ScoredKeySet()
+        if old_ms:
+            order.discard(old_ms, key)
+        if new_ms:
+            order.add(new_ms, key)
+        if not order.count:
+            del self.hashes[namespace]
+
+    def has_fields_due(self, now_ms: int) -> bool:
+        """Returns whether a hash has a field whose expiry is at or before the shard time `now_ms`."""
+        return any(order.first(now_ms, 1) for order in self.hashes.values())
 
     def forget(self, namespace: int) -> None:
         """Frees the index of a namespace that was dropped and has no keys left."""

@@ -24,10 +24,11 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, WrongType
-from raftcache.statemachine.model.layout import COLLECTION, value_offset
+from raftcache.statemachine.model.layout import COLLECTION, ROOT_HEAD_BYTES, value_offset
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 from raftcache.statemachine.model.slots import tag_of
+from raftcache.statemachine.model.ttl import FIELD_TIMES_BYTES, FieldTimes, field_times_at
 
 PAGES: Final = 6
 GARBAGE: Final = 7
@@ -37,8 +38,9 @@ PAGE_NAMESPACES: Final = (PAGES, GARBAGE)
 ID_BYTES: Final = 16
 ROOT_HEAD: Final = Struct(">BQ16sQ")
 """The header of a collection's root: its `ValueType`, the bytes charged to the quota, its id, and the highest page
-number that it has ever used. Pages are numbered from 1.
+number that it has ever used. Pages are numbered from 1. If fields of a hash have TTLs, their `FieldTimes` follow.
 """
+assert ROOT_HEAD.size == ROOT_HEAD_BYTES
 _ID_AT: Final = 9
 _NUMBER_BYTES: Final = 8
 _RANGE: Final = Struct(">QQ")
@@ -81,6 +83,20 @@ def last_page_number_of(root: bytes) -> int:
     """Returns the highest page number that a collection has ever used, or 0. `root` may be just its `ROOT_HEAD`."""
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
+
+
+def field_times_of_root(root: bytes) -> FieldTimes | None:
+    """Returns the `FieldTimes` in a root, or None unless it is that of a hash whose fields have TTLs."""
+    return field_times_at(root, ROOT_HEAD_BYTES)
+
+
+def shift_field_times(root: bytes, by_ms: int) -> bytes:
+    """Returns `root` for a clock that is `by_ms` ahead of the one for which it was written."""
+    times = field_times_of_root(root)
+    if times is None:
+        return root
+    shifted = FieldTimes(times.offset_ms + by_ms, times.horizon_ms, times.first_ms, times.last_ms)
+    return root[:ROOT_HEAD_BYTES] + shifted.encode() + root[ROOT_HEAD_BYTES + FIELD_TIMES_BYTES :]
 
 
 def check_root(root: bytes) -> None:

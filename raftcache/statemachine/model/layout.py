@@ -29,7 +29,7 @@ from raftcache.formats import newer_version_error
 from raftcache.ids import Slot
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.model.ttl import Lifetime
+from raftcache.statemachine.model.ttl import FieldTimes, Lifetime, field_times_at
 
 RECORD_KEY_BYTES_MAX = 511
 """The longest record key in bytes, which is LMDB's compiled-in `MDB_MAXKEYSIZE`."""
@@ -70,6 +70,8 @@ _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
+ROOT_HEAD_BYTES: Final = 33
+"""The size of `collection_records.ROOT_HEAD`."""
 KEY_LENGTH_BYTES: Final = 4
 HASH_BYTES: Final = 8
 RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
@@ -245,14 +247,16 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
 
 def without_value(record: bytes) -> bytes:
     """Returns a key's record cut down to the bytes that hold its head, lease, expiry and checksum. A large record
-    keeps one more byte, for `was_large`.
+    keeps one more byte, for `was_large`. The record of a hash with TTLs stays whole.
     """
+    if len(record) > RECORD_BYTES_MIN and field_times_of(record) is not None:
+        return record
     return record[: _EXPIRY_AT + 8 + (len(record) >= PROBED_RECORD_BYTES)] + record[-HASH_BYTES:]
 
 
 def was_large(cut_record: bytes) -> bool:
     """Returns whether this result of `without_value` stands for a record of at least `PROBED_RECORD_BYTES`."""
-    return len(cut_record) > _EXPIRY_AT + 8 + HASH_BYTES
+    return len(cut_record) == _EXPIRY_AT + 8 + 1 + HASH_BYTES
 
 
 def mod_revision_of(record: bytes) -> int:
@@ -262,8 +266,26 @@ def mod_revision_of(record: bytes) -> int:
 
 
 def expiry_of(record: bytes) -> int:
-    """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it has no TTL."""
-    return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
+    """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it never does.
+    A hash also expires with its last field.
+    """
+    own_ms = int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
+    times = field_times_of(record)
+    if times is None or not times.last_ms:
+        return own_ms
+    last_ms = times.shard_time_of(times.last_ms)
+    return min(own_ms or last_ms, last_ms)
+
+
+def field_times_of(record: bytes) -> FieldTimes | None:
+    """Returns the `FieldTimes` in a verified record, or None unless it holds a hash whose fields have TTLs."""
+    return field_times_at(record, value_offset(record) + ROOT_HEAD_BYTES) if record[1] & COLLECTION else None
+
+
+def field_expiry_of(record: bytes) -> int:
+    """Returns the shard time at which the first field of the hash in a verified record expires, or 0 if none does."""
+    times = field_times_of(record)
+    return 0 if times is None else times.shard_time_of(times.first_ms)
 
 
 def lease_of(record: bytes) -> int:

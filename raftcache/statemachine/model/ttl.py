@@ -5,6 +5,7 @@ All times are milliseconds. A key is expired once an entry is applied whose shar
 
 from dataclasses import dataclass
 from enum import IntEnum
+from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import InvalidRequest
@@ -54,6 +55,45 @@ class Lifetime:
 
 
 FOREVER: Final = Lifetime()
+
+
+@dataclass(slots=True)
+class FieldTimes:
+    """What the root of a hash says of the TTLs of its fields. Treat it as immutable.
+
+    Its times and those of the fields are in *hash time*, which is the shard time minus `offset_ms`. So a restore moves
+    the hash to another shard's clock without changing a page.
+    """
+
+    offset_ms: int
+    horizon_ms: int
+    """The fields that expire by this time have expired for good (see `collections/hash.py`)."""
+    first_ms: int
+    """The earliest expiry of a stored field."""
+    last_ms: int
+    """The latest expiry, with which the key expires too. It is 0 if some field has no TTL."""
+
+    def encode(self) -> bytes:
+        """Returns the `FIELD_TIMES_BYTES` that stand for these times in a root."""
+        return _FIELD_TIMES.pack(_FIELD_TIMES_MARK, self.offset_ms, self.horizon_ms, self.first_ms, self.last_ms)
+
+    def shard_time_of(self, time_ms: int) -> int:
+        """Converts a hash time to shard time. In both, 0 means never."""
+        return max(1, time_ms + self.offset_ms) if time_ms else 0
+
+
+_FIELD_TIMES: Final = Struct(">Bqqqq")
+FIELD_TIMES_BYTES: Final[int] = _FIELD_TIMES.size
+_FIELD_TIMES_MARK: Final = 0xC1
+"""The only byte with which no MessagePack value begins, as the rest of a root does."""
+
+
+def field_times_at(data: bytes, at: int) -> FieldTimes | None:
+    """Decodes the `FieldTimes` at offset `at` of `data`, or returns None if there are none."""
+    if len(data) < at + FIELD_TIMES_BYTES or data[at] != _FIELD_TIMES_MARK:
+        return None
+    _, offset_ms, horizon_ms, first_ms, last_ms = _FIELD_TIMES.unpack_from(data, at)
+    return FieldTimes(offset_ms, horizon_ms, first_ms, last_ms)
 
 
 def lifetime_after_use(entry: "KeyEntry", now_ms: int) -> Lifetime:

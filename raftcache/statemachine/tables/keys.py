@@ -35,6 +35,7 @@ from raftcache.statemachine.model.collection_records import (
     PAGES,
     PageRange,
     encode_ranges,
+    field_times_of_root,
     garbage_of_root,
     id_of_root,
     last_page_number_of,
@@ -61,6 +62,7 @@ from raftcache.statemachine.model.layout import (
     encode_lifetime,
     encode_long_key,
     expiry_of,
+    field_expiry_of,
     is_sealed,
     lease_of,
     long_key_of,
@@ -298,13 +300,17 @@ class KeyTable:
         return self.records.request_range(lo, hi, most + BLOCK_KEYS_MAX, 0) and has_values
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
-        """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key or its lease has expired."""
+        """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key, its lease or all fields of its
+        hash have expired.
+        """
         if entry.lease and not self.is_lease_alive(entry.lease):
             return None
         if entry.expiry_ms:
             entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
             if self.has_passed(entry.expiry_ms):
                 return None
+        if entry.root and (times := field_times_of_root(entry.root)) is not None and times.last_ms:
+            return None if self.has_passed(times.shard_time_of(times.last_ms)) else entry
         return entry
 
     def has_passed(self, expiry_ms: int) -> bool:
@@ -697,7 +703,7 @@ class KeyTable:
         used = self.usage.get(namespace)
         if used is None:
             used = self.usage[namespace] = NamespaceUsage()
-        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
+        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = old_field_ms = new_field_ms = 0
         if old is None:
             self.fingerprints.add(record_key)  # First, because a key that the store hides is damage, and no bug.
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
@@ -706,7 +712,7 @@ class KeyTable:
             slot_hash.subtract(old)
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
-                old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
+                old_expiry_ms, old_lease, old_field_ms = expiry_of(old), lease_of(old), field_expiry_of(old)
                 if old[1] & COLLECTION and not self.is_filling:
                     self._maybe_release_pages(slot, old, new)
         if new is None:
@@ -723,7 +729,7 @@ class KeyTable:
             slot_hash.add(new)
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
-                new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
+                new_expiry_ms, new_lease, new_field_ms = expiry_of(new), lease_of(new), field_expiry_of(new)
         if self.split_copy_tracker is not None:
             self.split_copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
         self.records.set(record_key, new, old)
@@ -736,6 +742,8 @@ class KeyTable:
                 self.slot_indexes[namespace].update(key, exists=added > 0)
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if old_field_ms != new_field_ms:
+            self.expiries.move_hash(namespace, key, old_ms=old_field_ms, new_ms=new_field_ms)
         if new_expiry_ms and new_lease:
             self.expiries.leased[namespace, key] = new_expiry_ms
         elif old_expiry_ms and self.expiries.leased:

@@ -40,7 +40,7 @@ _NAMES_BY_REASON: Final = {
 }
 
 _NOT_YET: Final = """
-dump restore hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl
+dump restore
 """
 
 UNSUPPORTED: Final[dict[str, str]] = {

@@ -253,7 +253,9 @@ class CallBatch:
         """Returns the stamp of each finished call, with the response that its session keeps for a retry."""
         replies: list[tuple[SessionStamp, bytes]] = []
         for run in self.finished:
-            assert run.call.stamp is not None, "a command writes, and its flags do not say so"
+            assert run.may_write, "a command writes, and its flags do not say so"
+            if run.call.stamp is None:
+                continue
             fits = len(run.response) + 2 * REQUEST_OVERHEAD_BYTES <= limits.transaction_bytes_max
             replies.append((run.call.stamp, run.response if fits else _LACKS_REPLIES))
         return replies

@@ -23,7 +23,7 @@ from raftcache.gateway.redis.execution.pausing import (
     run_steps,
     start_pausable,
 )
-from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.execution.slot_view import REMOVED_FIELDS_MAX, SlotView
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRINGS, CommandParser, Syntax, Ts, wrong_arity
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
 from raftcache.ids import Slot
@@ -387,7 +387,7 @@ class CommandTable:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
             view.meter.begin_command()
             is_brief = command.is_brief and len(arguments) <= UNPACED_ARGUMENTS_MAX + 1 and not view.may_suspend
-            if is_brief or command.needs is RequiredRight.EVAL:
+            if (is_brief and view.removed_fields_max <= REMOVED_FIELDS_MAX) or command.needs is RequiredRight.EVAL:
                 reply = _run(command, view, arguments)
             else:
                 reply = start_pausable(partial(_run_with_pauses, command, view, arguments))

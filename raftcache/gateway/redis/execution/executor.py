@@ -9,6 +9,7 @@ Rules of this file:
   runs while that one commits, but reads none of its keys. Safety rests on the commit alone.
 - A call that only reads, or that keeps waiting for the disk, runs beside these batches. After a conflict a read
   latches only its keys, and the calls that need them wait. If that does not help, it joins the slot's queue.
+- A read that meets a hash's field whose expiry is not logged yet joins the slot's queue too, and logs it.
 - Users and namespaces take turns at the time of the event loop.
 - In a *conflict*, another write changes a key that the batch has read. The batch then takes a `Latch`, which delays
   such writes while it runs again.
@@ -42,6 +43,7 @@ from raftcache.errors import (
     CollectionChanged,
     Contended,
     DeadlineExpired,
+    FieldsDue,
     InvalidRequest,
     KeysBusy,
     MemoryShort,
@@ -195,6 +197,12 @@ class CallExecutor:
         else:
             self._wait_for_memory(run, run.request_bytes, partial(self._admit, run, read_index))
 
+    def expire_fields(self, call: LeaderCall, fields_max: int, done: OnResponse[bytes]) -> None:
+        """Starts a small call without a stamp, which removes up to `fields_max` expired fields of each hash it reads."""
+        run = RunningCall(self._gateway, call, done)
+        run.allow_expiry(fields_max)
+        self._enqueue(run)
+
     def _on_fetched(self, run: RunningCall, error: RaftCacheError | None) -> None:
         if error is not None:
             run.respond(error)
@@ -347,7 +355,7 @@ class CallExecutor:
             if self._latched_reads and batch.holds_slot:
                 place = batch.slot, batch.namespace
                 batch.earlier += [each for each in self._latched_reads if (each.slot, each.namespace) == place]
-        if view is None and batch.unfinished[0].call.stamp is None and not batch.is_fresh:
+        if view is None and not batch.unfinished[0].may_write and not batch.is_fresh:
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
             self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
@@ -381,6 +389,12 @@ class CallExecutor:
             except RaftCacheError as refusal:
                 if isinstance(refusal, CollectionChanged) and run.view is not None:
                     self._on_conflict(batch, run.view.stored_keys())
+                    return
+                if isinstance(refusal, FieldsDue) and batch.read_index is None:
+                    batch.discard_run()
+                    run.allow_expiry()
+                    batch.held.append(batch.unfinished.popleft())
+                    self._end(batch)
                     return
                 if run.alone:
                     raise
@@ -636,7 +650,7 @@ class CallExecutor:
         if not self._prepare_rerun(batch):
             return
         if not batch.holds_slot:
-            if batch.latch is not None or batch.unfinished[0].call.stamp is not None:
+            if batch.latch is not None or batch.unfinished[0].may_write:
                 self._end(batch)
                 self._enqueue(batch.unfinished.popleft())
                 return

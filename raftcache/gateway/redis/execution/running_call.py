@@ -18,7 +18,7 @@ from raftcache.gateway.redis.execution.command_table import CommandTable, Requir
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter
-from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.gateway.redis.execution.slot_view import REMOVED_FIELDS_MAX, BatchView, SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -44,6 +44,8 @@ class RunningCall:
         self.call = call
         self.request_bytes = call.size + len(call.rights) + CALL_OVERHEAD_BYTES
         self.meter = CostMeter(gateway, call.user, self.request_bytes)
+        self.removed_fields_max = 0 if call.stamp is None else REMOVED_FIELDS_MAX
+        """See `SlotView.removed_fields_max`."""
         self.alone = call.is_retry or call.stamp is None
         """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
         self.has_begun = False
@@ -77,6 +79,15 @@ class RunningCall:
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""
 
+    @property
+    def may_write(self) -> bool:
+        """Whether the call may change keys. Without a stamp it only expires fields, which is safe to repeat."""
+        return self.removed_fields_max > 0
+
+    def allow_expiry(self, removed_fields_max: int = REMOVED_FIELDS_MAX) -> None:
+        """Lets a call that only reads expire the fields of its hashes. It then runs and commits like a write."""
+        self.removed_fields_max, self.alone = removed_fields_max, False
+
     def join(self, retry: LeaderCall, done: OnResponse[bytes], fetch: Fetch | None) -> None:
         """Makes another attempt with the same stamp wait for this one, in place of any that waits already."""
         replaced, self.retry = self.retry, (retry, done, fetch)
@@ -87,7 +98,7 @@ class RunningCall:
         """Starts a run of the commands on top of `batch`, and returns its view."""
         call = self.call
         view = self.view = SlotView(batch, call, self.meter, self._gateway.limits)
-        view.may_suspend = self.restarts >= RESTARTS_MAX
+        view.may_suspend, view.removed_fields_max = self.restarts >= RESTARTS_MAX, self.removed_fields_max
         if self.restarts:
             # A command such as SPOP must choose the elements again whose pages it has requested.
             self._seed = self._seed or view.random.getrandbits(60)

@@ -31,6 +31,7 @@ from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
+from raftcache.statemachine.collections.hash import Hash, update_field_times
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
@@ -42,6 +43,8 @@ from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
+REMOVED_FIELDS_MAX: Final = 8
+"""How many expired fields a client's write removes from a hash. So few need no pause."""
 
 
 @dataclass(slots=True)
@@ -208,6 +211,8 @@ class SlotView:
         """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
         self.is_suspended = False
         """Whether the running command waits for the disk, so that its next step would achieve nothing."""
+        self.removed_fields_max = 0
+        """How many expired fields the call removes from each hash that it opens. It is 0 if the call cannot write."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """What this call adds to `BatchView.stored`."""
@@ -445,6 +450,27 @@ class SlotView:
             raise CommandError(WRONGTYPE)
         return item.collection
 
+    def hash(self, key: bytes, *, counted: bool = False) -> Hash:
+        """Is `collection` for a hash, whose expired fields it hides. A call that can write makes their expiry final,
+        and removes some. For any other call, the hash raises `FieldsDue` if that is needed.
+        """
+        collection, reader = self.collection(key, ValueType.HASH, counted=counted), self._batch.reader
+        times, now_ms = collection.field_times, reader.shard_time_ms
+        if times is None:
+            return Hash(collection, now_ms)
+        left_ms = times.shard_time_of(times.first_ms) - now_ms
+        self.ttl_ms = max(1, min(self.ttl_ms or left_ms, left_ms))
+        if not self.removed_fields_max:
+            return Hash(collection, now_ms, is_strict=not reader.allows_stale)
+        if left_ms <= 0 and (key not in self._changed or times.shard_time_of(times.horizon_ms) < now_ms):
+            Hash(collection, now_ms).remove_expired(self.removed_fields_max)
+            self.save(key, collection, b"hexpired")
+        return Hash(collection, now_ms)
+
+    def new_hash(self) -> Hash:
+        """Is `new_collection` for a hash."""
+        return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
+
     def namespace_name(self) -> str:
         """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
         return self._batch.reader.namespace_name(self._batch.namespace)
@@ -462,6 +488,8 @@ class SlotView:
         default TTL.
         """
         item = self.find(key)
+        if collection.field_times is not None:
+            update_field_times(collection)
         if not collection.length() and collection.value_type not in (ValueType.STREAM, ValueType.BITMAP):
             self.delete(key)
             return

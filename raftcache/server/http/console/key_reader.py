@@ -8,7 +8,7 @@ Rules of this file:
 Caveat: the reads are not linearizable. A leader that was deposed a moment ago may still answer.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from raftcache.server.http.console.text import abbreviated, leading_part, printa
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.bitmap import Bitmap
-from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
+from raftcache.statemachine.collections.collection import decode_collection, length_of_root
 from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
@@ -157,13 +157,14 @@ class KeyReader:
             return ValuePreview(summary, offset + len(part), value=printable(part, keep="\n\t\\"))
         pages, elements = reader.pages_of(entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
-        shown_bytes = 0
-        for label, content in _labeled_elements(decode_collection(entry.root, pages, 0), lo, hi):
-            elements.append((abbreviated(label, ELEMENT_BYTES_MAX), abbreviated(content, ELEMENT_BYTES_MAX)))
-            shown_bytes += min(len(label), ELEMENT_BYTES_MAX) + min(len(content), ELEMENT_BYTES_MAX)
-            if shown_bytes >= VALUE_BYTES_MAX or pages.read_bytes >= READ_BYTES_MAX:
-                break
-        return ValuePreview(summary, offset + len(elements), elements=elements)
+        collection, end, shown_bytes = decode_collection(entry.root, pages, 0), lo, 0
+        while end < hi and shown_bytes < VALUE_BYTES_MAX and pages.read_bytes < READ_BYTES_MAX:
+            for element in elements_of(collection, end, end + 1, reader.shard_time_ms):
+                label, content = _labeled(element, collection.value_type, end)
+                elements.append((abbreviated(label, ELEMENT_BYTES_MAX), abbreviated(content, ELEMENT_BYTES_MAX)))
+                shown_bytes += min(len(label), ELEMENT_BYTES_MAX) + min(len(content), ELEMENT_BYTES_MAX)
+            end += 1
+        return ValuePreview(summary, offset + end - lo, elements=elements)
 
     def _scan(self, shard: ShardId, scan: Scan) -> tuple[ReplicaReader, ScanResult]:
         """Runs `scan` on the local replica of `shard`. Returns the reader that ran it, and the result.
@@ -192,10 +193,11 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
     )
 
 
-def _labeled_elements(collection: Collection, lo: int, hi: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the elements of a collection at the positions `[lo, hi)`, labeled as in `ValuePreview.elements`."""
-    for position, (first, *rest) in enumerate(elements_of(collection, lo, hi), lo):
-        if collection.value_type is ValueType.ZSET:
-            yield rest[0].removesuffix(b".0"), first
-        else:
-            yield (first, b" ".join(rest)) if rest else (b"%d" % position, first)
+def _labeled(element: list[bytes], value_type: ValueType, position: int) -> tuple[bytes, bytes]:
+    """Returns an item of `elements_of` in the form of `ValuePreview.elements`."""
+    first, *rest = element
+    if value_type is ValueType.ZSET:
+        return rest[0].removesuffix(b".0"), first
+    if value_type is ValueType.HASH:
+        return first, rest[0]
+    return (first, b" ".join(rest)) if rest else (b"%d" % position, first)

@@ -10,7 +10,13 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.formats import U32
 from raftcache.ids import Revision, Slot
-from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESPACES, check_root, garbage_of_root
+from raftcache.statemachine.model.collection_records import (
+    GARBAGE,
+    PAGE_NAMESPACES,
+    check_root,
+    garbage_of_root,
+    shift_field_times,
+)
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
 from raftcache.statemachine.model.limits import check_integer, check_key, check_namespace, check_value
@@ -39,7 +45,9 @@ class SavedKey:
     """The wall-clock time at which the key expires, in milliseconds since 1970, or 0 if it has no TTL."""
     sliding_ms: int = 0
     is_root: bool = False
-    """Whether `value` is the root of a collection, whose pages are restored as keys of their own."""
+    """Whether `value` is the root of a collection, whose pages are restored as keys of their own. Its `FieldTimes`
+    are for the wall-clock time.
+    """
 
     def has_expired(self, time_of_day_ms: int) -> bool:
         """Returns whether the key has expired by this wall-clock time, in milliseconds since 1970."""
@@ -82,6 +90,8 @@ class Restore(Operation):
                 lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
             # A fence loses the number of its namespace, which is another one in the restored cluster.
             value = saved.value[:FENCE_TOKEN_BYTES] if self.namespace == FENCES else saved.value
+            if saved.is_root:
+                value = shift_field_times(value, table.clock_ms - table.time_of_day_ms)
             table.put_record(saved.key, self.namespace, value, lifetime, saved.version, is_root=saved.is_root)
         return InternalResult(table.revision)
 

@@ -4,7 +4,7 @@ A command gets its collection from `SlotView.collection`, which returns an empty
 its arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
 something. A long command pauses in its collections and its `ReplyBuilder`; a loop over arguments needs `paced`.
 
-- `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
+- `hashes`: HSET, HGET, HEXPIRE and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
 - `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
 - `set_algebra`: intersects, unites and subtracts sets.

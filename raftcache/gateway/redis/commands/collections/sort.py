@@ -223,8 +223,7 @@ def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
     item = view.look_up(key) if len(key) <= LOOKUP_KEY_BYTES_MAX else None
     if not name:
         return view.string_of(item)
-    fields = None if item is None or item.value_type is not ValueType.HASH else item.collection
-    return None if fields is None else FieldMap(fields).get(name)
+    return None if item is None or item.value_type is not ValueType.HASH else view.hash(key).get(name)
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

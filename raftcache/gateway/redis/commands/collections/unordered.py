@@ -43,6 +43,12 @@ ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
 
+def _fields_to_read(view: SlotView, key: bytes, value_type: ValueType) -> FieldMap:
+    if value_type is ValueType.HASH:
+        return view.hash(key, counted=True)
+    return FieldMap(view.collection(key, value_type, counted=True))
+
+
 def remove_named(
     view: SlotView, key: bytes, names: list[bytes], elements: FieldMap | SortedSet, event: bytes
 ) -> object:
@@ -51,9 +57,10 @@ def remove_named(
     for at, name in enumerate(paced(names)):
         elements.preload(names, at)
         elements.remove(name)
-    if elements.length() < before:
+    removed = before - elements.length()
+    if removed:
         view.save(key, elements.collection, event)
-    return before - elements.length()
+    return removed
 
 
 def reply_for_each(view: SlotView, fields: FieldMap, names: list[bytes], look_up: Callable[[bytes], object]) -> object:
@@ -71,8 +78,8 @@ def scan_fields(
     """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
     Unless `show` is None or NOVALUES is given, each field is followed by its value as `show` formats it.
     """
-    fields = FieldMap(view.collection(key, value_type, counted=True))
-    if not fields.length():
+    fields = _fields_to_read(view, key, value_type)
+    if not fields.stored_length():
         return [b"0", []]
     count, pattern, no_values = _scan_options(options, value_type)
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
@@ -81,7 +88,7 @@ def scan_fields(
         cursor, names, values = (0, *whole) if whole else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
-            if pattern is None or _matches(view, pattern, name):
+            if (pattern is None or _matches(view, pattern, name)) and not fields.is_expired(name):
                 reply.add([name] if show is None or no_values else [name, show(values[at])])
         count -= len(names)
         if not cursor or count <= 0 or bytes_left <= 0:
@@ -164,14 +171,14 @@ def random_fields(
 ) -> object:
     """Runs HRANDFIELD or ZRANDMEMBER. With the option `flag`, each field has its value as `show` formats it."""
     if not options.left():
-        fields = FieldMap(view.collection(key, value_type, counted=True))
-        return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
+        fields = _fields_to_read(view, key, value_type)
+        return next(random_chunks(view, fields, -1))[0][0] if fields.length() else None
     count, with_values = parse_negatable(options.take()), options.accept(flag)
     options.finish()
     if with_values and abs(count) > INTEGER_MAX // 2:
         raise CommandError("ERR value is out of range")
     reply = ReplyBuilder(view)
-    for names, values in random_chunks(view, FieldMap(view.collection(key, value_type, counted=True)), count):
+    for names, values in random_chunks(view, _fields_to_read(view, key, value_type), count):
         if with_values:
             reply.add_pairs(names, [show(value) for value in values])
         else:
@@ -183,11 +190,13 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
     """Yields up to `count` distinct random fields with their values, a few at a time. A negative `count` yields
     `-count` fields, which may repeat. The map must not change meanwhile.
     """
-    length = fields.length()
+    length, stored = fields.length(), fields.stored_length()
     if count >= length:
         yield from fields.chunks()
     elif length:
-        ranks = _distinct_ranks(view.random, length) if count > 0 else _any_ranks(view.random, length)
+        ranks: Iterator[int] = _distinct_ranks(view.random, stored) if count > 0 else _any_ranks(view.random, stored)
+        if length < stored:
+            ranks = _unexpired_ranks(view, fields, ranks)
         drawn: list[int] = []
         for done in range(0, abs(count), _ADDED_AT_ONCE):
             if not (at := done % LOOKUPS_AT_ONCE):
@@ -197,6 +206,14 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
             view.meter.count_page_read(0)
             items = [fields.item_at(rank) for rank in drawn[at : at + _ADDED_AT_ONCE]]
             yield [name for name, _ in items], [value for _, value in items]
+
+
+def _unexpired_ranks(view: SlotView, fields: FieldMap, ranks: Iterator[int]) -> Iterator[int]:
+    """Yields those of `ranks` whose fields have not expired."""
+    for rank in ranks:
+        view.meter.count_scan(ELEMENT_WORK_BYTES)
+        if not fields.is_expired(fields.item_at(rank)[0]):
+            yield rank
 
 
 def _any_ranks(random: Random, length: int) -> Generator[int, None, None]:

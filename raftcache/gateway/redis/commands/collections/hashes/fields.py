@@ -1,4 +1,4 @@
-"""The commands on hashes, which map fields to values: HSET, HGET, HGETALL and their relatives."""
+"""The commands on the fields and values of hashes: HSET, HGET, HGETALL and their relatives."""
 
 from decimal import Decimal
 from typing import Final
@@ -31,32 +31,21 @@ from raftcache.gateway.redis.execution.syntax import (
     wrong_arity,
 )
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.statemachine.model.results import ValueType
 
 
-def _hash_to_read(view: SlotView, key: bytes) -> FieldMap:
-    """Returns the hash under `key`, which is empty if the key is absent, and counts a keyspace hit or miss."""
-    return FieldMap(view.collection(key, ValueType.HASH, counted=True))
-
-
-def _hash_to_write(view: SlotView, key: bytes) -> FieldMap:
-    """Returns the hash under `key`, or a new one if the key is absent."""
-    return FieldMap(view.collection(key, ValueType.HASH))
-
-
 def _hset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
-    """Runs HSET, which sets fields to values. Returns the number of new fields."""
+    """Runs HSET, which sets fields to values and removes their TTLs. Returns the number of new fields."""
     if len(pairs) % 2:
         raise wrong_arity(name)
-    fields = _hash_to_write(view, key)
-    before, names = fields.length(), pairs[::2]
+    fields = view.hash(key)
+    added, names = 0, pairs[::2]
     for at, field in enumerate(paced(names)):
         fields.preload(names, at)
-        fields.put(field, pairs[2 * at + 1])
+        added += fields.put(field, pairs[2 * at + 1]) is None
     view.save(key, fields.collection, b"hset")
-    return fields.length() - before
+    return added
 
 
 def _hmset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
@@ -67,7 +56,7 @@ def _hmset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
 
 def _hsetnx(view: SlotView, key: bytes, field: bytes, value: bytes) -> object:
     """Runs HSETNX. Returns 1 if it has set the field, and 0 if the field already existed."""
-    fields = _hash_to_write(view, key)
+    fields = view.hash(key)
     if fields.get(field) is not None:
         return 0
     fields.put(field, value)
@@ -77,17 +66,17 @@ def _hsetnx(view: SlotView, key: bytes, field: bytes, value: bytes) -> object:
 
 def _hdel(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs HDEL. Returns the number of fields that it has removed."""
-    return remove_named(view, key, names, _hash_to_write(view, key), b"hdel")
+    return remove_named(view, key, names, view.hash(key), b"hdel")
 
 
 def _hincrby(view: SlotView, key: bytes, field: bytes, delta: int) -> object:
     """Runs HINCRBY, which adds to the integer in a field, and returns the sum. An absent field counts as 0."""
-    fields = _hash_to_write(view, key)
+    fields = view.hash(key)
     value = fields.get(field)
     number = delta + (0 if value is None else parse_integer(value, "ERR hash value is not an integer"))
     if not INTEGER_MIN <= number <= INTEGER_MAX:
         raise CommandError("ERR increment or decrement would overflow")
-    fields.put(field, b"%d" % number)
+    fields.put_keeping_ttl(field, b"%d" % number)
     view.save(key, fields.collection, b"hincrby")
     return number
 
@@ -96,44 +85,44 @@ def _hincrbyfloat(view: SlotView, key: bytes, field: bytes, delta: Decimal) -> o
     """Runs HINCRBYFLOAT, which adds to the number in a field, and returns the sum as text."""
     if not delta.is_finite():
         raise CommandError("ERR value is NaN or Infinity")
-    fields = _hash_to_write(view, key)
+    fields = view.hash(key)
     value = fields.get(field)
     total = add_decimals(parse_decimal(b"0" if value is None else value, "ERR hash value is not a float"), delta)
-    fields.put(field, total)
+    fields.put_keeping_ttl(field, total)
     view.save(key, fields.collection, b"hincrbyfloat")
     return total
 
 
 def _hget(view: SlotView, key: bytes, field: bytes) -> object:
     """Runs HGET. Returns the value of a field, or nil if the field or the key is absent."""
-    return _hash_to_read(view, key).get(field)
+    return view.hash(key, counted=True).get(field)
 
 
 def _hmget(view: SlotView, key: bytes, names: list[bytes]) -> object:
     """Runs HMGET. Returns the values of the named fields in order, with nil for each absent one."""
-    fields = _hash_to_read(view, key)
+    fields = view.hash(key, counted=True)
     return reply_for_each(view, fields, names, fields.get)
 
 
 def _hexists(view: SlotView, key: bytes, field: bytes) -> object:
     """Runs HEXISTS. Returns 1 if the hash has the field, and otherwise 0."""
-    return int(_hash_to_read(view, key).get(field) is not None)
+    return int(view.hash(key, counted=True).get(field) is not None)
 
 
 def _hstrlen(view: SlotView, key: bytes, field: bytes) -> object:
     """Runs HSTRLEN. Returns the length of a field's value in bytes, or 0 if the field is absent."""
-    return len(_hash_to_read(view, key).get(field) or b"")
+    return len(view.hash(key, counted=True).get(field) or b"")
 
 
 def _hlen(view: SlotView, key: bytes) -> object:
     """Runs HLEN. Returns the number of fields, which is 0 for an absent key."""
-    return _hash_to_read(view, key).length()
+    return view.hash(key, counted=True).length()
 
 
 def _hgetall(view: SlotView, key: bytes) -> object:
     """Runs HGETALL, which returns all fields with their values."""
     reply = ReplyBuilder(view, MAP)
-    for fields, values in _hash_to_read(view, key).chunks():
+    for fields, values in view.hash(key, counted=True).chunks():
         reply.add_pairs(fields, values)
     return reply.finish()
 
@@ -141,7 +130,7 @@ def _hgetall(view: SlotView, key: bytes) -> object:
 def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> object:
     """Runs HKEYS or HVALS, which return all fields or all values."""
     reply = ReplyBuilder(view)
-    for fields, values in _hash_to_read(view, key).chunks():
+    for fields, values in view.hash(key, counted=True).chunks():
         reply.add(values if of_values else fields)
     return reply.finish()
 
