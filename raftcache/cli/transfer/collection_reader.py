@@ -2,6 +2,7 @@
 
 Rules of this file:
 - A collection that one command returns whole is consistent. Any other is checked for changes while it was read.
+  The TTLs of a hash's fields are read after its values.
 - Nothing says in advance how large elements are. So the first read asks for few, and the number adapts to the replies.
 """
 
@@ -82,6 +83,28 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
     part.changed = has_changed()
     if part.elements or part.stream is not None:
         yield part
+
+
+def add_field_expiries(source: CollectionSource, parts: list[CollectionPart]) -> None:
+    """Appends its time of expiry to each field with a TTL in `parts`. A field that is gone by now gets a time long past.
+
+    Raises: `UnreadableKey`.
+    """
+    hashes = [part for part in parts if part.type == "hash"]
+    commands = [
+        [b"HPEXPIRETIME", part.key, b"FIELDS", b"%d" % len(part.elements), *(element[0] for element in part.elements)]
+        for part in hashes
+    ]
+    for part, reply in zip(hashes, source.read(commands) if commands else [], strict=True):
+        if isinstance(reply, Exception) and not str(reply).startswith("WRONGTYPE"):
+            if len(hashes) == 1:
+                raise UnreadableKey(str(reply))
+            add_field_expiries(source, [part])  # The commands may have been too large together.
+            continue
+        for at, element in enumerate(part.elements):
+            at_ms = 1 if isinstance(reply, Exception) else reply[at]
+            if at_ms != -1:
+                element.append(b"%d" % max(1, at_ms))
 
 
 def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[list[Element]]:

@@ -4,7 +4,8 @@
     more        add each part to a temporary key; then set the TTL, and RENAME it
 
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
-import dies. A stream always uses one, because each of its entries is a command that can fail.
+import dies. A stream always uses one, because each of its entries is a command that can fail. A temporary
+hash also has a field of its key's name, so that it stays when the fields that were written so far expire.
 """
 
 import secrets
@@ -33,6 +34,9 @@ TEMPORARY_TTL_MS = 600_000
 BATCH_KEYS_MAX = 100
 BATCH_ELEMENTS_MAX = 2000
 """The most elements in one batch of small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit it too."""
+
+FIELD_EXPIRY_MS_MAX = (1 << 46) - 1
+"""The latest time that HPEXPIREAT accepts, in the year 4199."""
 
 _ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
@@ -90,8 +94,9 @@ class CollectionWriter:
         if not self._temporary:
             return
         try:
+            placeholder = [[self._temporary, b""]] if part.type == "hash" else []
             for elements in groups:
-                self._extend(_add_commands(self._temporary, part.type, elements))
+                self._extend(_add_commands(self._temporary, part.type, placeholder + elements))
             if not part.more:
                 self._finish(part, ttl)
         except _REFUSALS as error:
@@ -118,12 +123,13 @@ class CollectionWriter:
 
     def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
         """Buffers a collection of a single part, and sends the buffer when that is full."""
-        key, size = part.key, 3 * len(part.key) + bytes_of(part.elements)
+        key, adding = part.key, _add_commands(part.key, part.type, part.elements)
+        size = 2 * len(key) + bytes_of(adding)
         if self._batch_bytes + size > PART_BYTES_MAX:
             self.flush()
-        self._batch[key] = [[b"DEL", key], *_add_commands(key, part.type, part.elements), ttl.command(key)]
+        self._batch[key] = [[b"DEL", key], *adding, ttl.command(key)]
         self._batch_bytes += size
-        self._batch_elements += len(part.elements)
+        self._batch_elements += len(part.elements) + 3 * (len(adding) - 1)
         if len(self._batch) >= BATCH_KEYS_MAX or self._batch_elements >= BATCH_ELEMENTS_MAX:
             self.flush()
 
@@ -143,11 +149,12 @@ class CollectionWriter:
             # XSETID needs a stream, and only XADD creates one.
             create = [] if self._is_created else [[b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]]
             self._extend([*create, _state_command(key, part.stream)])
-        commands = [[b"EXISTS", key], ttl.command(key), [b"RENAME", key, part.key]]
-        existed, _, rename_reply = self._commands.write(commands)
+        tidy = [[b"HDEL", key, key]] if part.type == "hash" else []
+        commands = [[b"EXISTS", key], *tidy, ttl.command(key), [b"RENAME", key, part.key]]
+        existed, *_, rename_reply = self._commands.write(commands)
         if existed != 1:
             raise _vanished_error()
-        # RENAME finds no key if the TTL has just run out.
+        # RENAME finds no key if the TTL, or that of every field, has just run out.
         if "no such key" not in str(rename_reply):
             _check([rename_reply])
             self.written += 1
@@ -186,7 +193,13 @@ def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[C
     if type_name == "stream":
         return [[b"XADD", key, *entry] for entry in elements]
     step = -1 if type_name == "zset" else 1
-    return [[_ADD[type_name], key, *(word for element in elements for word in element[::step])]]
+    commands = [[_ADD[type_name], key, *(word for element in elements for word in element[:2][::step])]]
+    expiring: dict[int, list[bytes]] = {}
+    for field, _, at_ms in [element for element in elements if len(element) == 3]:
+        expiring.setdefault(min(int(at_ms), FIELD_EXPIRY_MS_MAX), []).append(field)
+    for time_ms, fields in expiring.items():
+        commands.append([b"HPEXPIREAT", key, b"%d" % time_ms, b"FIELDS", b"%d" % len(fields), *fields])
+    return commands
 
 
 def _state_command(key: bytes, state: StreamCounters) -> Command:

@@ -6,7 +6,13 @@ from typing import Any
 
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import printable
-from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
+from raftcache.cli.transfer.collection_reader import (
+    UnreadableKey,
+    add_field_expiries,
+    first_read,
+    read_parts,
+    whole_collection,
+)
 from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
 from raftcache.cli.transfer.parts import CollectionPart
@@ -52,12 +58,7 @@ class Exporter:
         for group in groups:
             if unknown := [entry.key for entry, _ in group if entry.type == "unknown"]:
                 raise CliError(f"{printable(unknown[0][:80])} has a type of a newer release: upgrade this program")
-            reads = {
-                entry.key: first_read(entry.key, entry.type)
-                for entry, _ in group
-                if entry.type not in ("string", "bitmap")
-            }
-            replies = dict(zip(reads, self.read(list(reads.values())) if reads else [], strict=True))
+            small = self._small_collections([entry for entry, _ in group if entry.type not in ("string", "bitmap")])
             for entry, at_ms in group:
                 if entry.lease:
                     self.leased += 1
@@ -67,7 +68,7 @@ class Exporter:
                 elif entry.type == "bitmap":
                     yield from self._bitmap(entry.key, at_ms)
                 else:
-                    for part in self._parts(entry, replies[entry.key]):
+                    for part in small[entry.key] if entry.key in small else self._parts(entry):
                         self.exported += not part.more
                         # An import skips a collection that has expired meanwhile.
                         part.changed = part.changed and (at_ms is None or at_ms > self._now_ms())
@@ -82,14 +83,26 @@ class Exporter:
             self.exported += 1
             yield KeyLine(key, value, at_ms)
 
-    def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
-        """Yields the collection of `entry` in parts. `first_reply` is the Redis reply with its first elements.
-
-        Raises: `CliError`.
-        """
-        whole = whole_collection(entry.key, entry.type, first_reply)
+    def _small_collections(self, entries: list[Entry]) -> dict[bytes, list[CollectionPart]]:
+        """Returns the parts of those collections among `entries` that one command reads whole. Raises: `CliError`."""
+        replies = self.read([first_read(entry.key, entry.type) for entry in entries]) if entries else []
+        small = {
+            entry.key: parts
+            for entry, reply in zip(entries, replies, strict=True)
+            if (parts := whole_collection(entry.key, entry.type, reply)) is not None
+        }
         try:
-            yield from read_parts(self, entry.key, entry.type) if whole is None else whole
+            add_field_expiries(self, [part for parts in small.values() for part in parts])
+        except UnreadableKey as error:
+            raise CliError(f"the TTLs of a hash cannot be read: {error}") from error
+        return small
+
+    def _parts(self, entry: Entry) -> Iterator[CollectionPart]:
+        """Yields the collection of `entry` in parts. Raises: `CliError`."""
+        try:
+            for part in read_parts(self, entry.key, entry.type):
+                add_field_expiries(self, [part])
+                yield part
         except UnreadableKey as error:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 

@@ -4,6 +4,7 @@
     {"key": {"text": "cart:1"}, "type": "hash", "elements": [["apples", "3"]], "expire_at_ms": null}
 
 `expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
+A field of a hash has its own such time as a third item, if it has a TTL.
 
 A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has
 `more`. So a line that is missing is noticed.
@@ -109,13 +110,16 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(field)]
         case "hash", [name, value]:
             return [_parse_bytes(name), _parse_bytes(value)]
+        case "hash", [name, value, str() | int() as at_ms] if int(str(at_ms)) >= 0:
+            return [_parse_bytes(name), _parse_bytes(value), b"%d" % int(at_ms)]
         case "zset", [member, str() | int() | float() as score] if not math.isnan(float(str(score))):
             return [_parse_bytes(member), repr(float(str(score))).encode()]
         case "stream", [_, _, _, *rest] as entry if len(rest) % 2 == 0:
             return [_parse_bytes(word) for word in entry]
         case _:
             raise ValueError(
-                "elements are [FIELD, VALUE] in a hash, [MEMBER, SCORE] in a zset, and [ID, FIELD, VALUE, ...] in a stream"
+                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, and "
+                "[ID, FIELD, VALUE, ...] in a stream"
             )
 
 

@@ -18,7 +18,7 @@ elements to 8,192 strings, which is half of the protobuf fields that a node acce
 
 Element = list[bytes]
 """One element of a collection: a hash's field and value, a member of a set or a list, a sorted set's member and score,
-or a stream entry's id with its fields and values.
+or a stream entry's id with its fields and values. A hash's field with a TTL also has its Unix time of expiry in milliseconds.
 """
 
 
