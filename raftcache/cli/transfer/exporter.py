@@ -117,8 +117,10 @@ class Exporter:
 
     def watch(self, key: bytes) -> Callable[[], bool]:
 
-        def revisions() -> list[int]:
-            return [entry.revision for entry in self._client.scan(start=key, end=key + b"\0", keys_only=True)]
+        def versions() -> list[tuple[int, int]]:
+            # The revision would also change when a field of a hash expires.
+            entries = self._client.scan(start=key, end=key + b"\0", keys_only=True)
+            return [(entry.create_revision, entry.version) for entry in entries]
 
-        before = revisions()
-        return lambda: revisions() != before
+        before = versions()
+        return lambda: versions() != before

@@ -489,6 +489,7 @@ class KeyTable:
         slots: list[Slot] | None = None,
         pause_at: int = NO_PAUSE,
         collections: set[bytes] | None = None,
+        unversioned: set[bytes] | None = None,
     ) -> int:
         """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes a key, which must exist.
 
@@ -497,7 +498,8 @@ class KeyTable:
         lease, which the caller must first end by running `pending_work`.
 
         `slots` are the slots of the keys, if they are known. The shard must own them. The values of the keys in
-        `collections` are the roots of collections, which requires `together`.
+        `collections` are the roots of collections, which requires `together`. The writes of the keys in `unversioned`
+        count neither in their version nor in their namespace's.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -533,6 +535,10 @@ class KeyTable:
                     head = _pack_head(RECORD_VERSION, own_flags, revision, revision, 1)
                 else:
                     created, writes = _unpack_old_head(old)
+                    if unversioned is not None and key in unversioned:
+                        writes -= 1
+                        if namespace and (stats := self.namespaces.stats.get(namespace)) is not None:
+                            stats.changes -= 1
                     head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
                 if len(value) < LARGE_RECORD_BYTES:
                     body = head + after_head + value if flags else head + value

@@ -37,6 +37,8 @@ class WriteSet:
         """The new value of each written key, in the order of the operations. None means that the key is deleted."""
         self.collections: set[bytes] | None = None
         """The keys in `writes` whose new values are the roots of collections, or None if there are none."""
+        self.unversioned: set[bytes] | None = None
+        """The keys in `collections` that only lose expired fields, or None if there are none."""
         self.touches = False
         """Whether the command sets or removes the TTL of a key. It then takes a revision, so that watches can report it."""
         self._pages: list[tuple[bytes, bytes]] = []
@@ -205,6 +207,7 @@ class WriteSet:
                 together=True,
                 lifetimes=each,
                 collections=self.collections,
+                unversioned=self.unversioned,
             )
         elif self.touches:
             self._keys.next_revision()

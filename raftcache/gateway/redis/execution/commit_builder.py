@@ -63,7 +63,7 @@ class CommitBuilder:
                     self._commit.pages.append(page)
                     if not self._records % PAGES_AT_ONCE:
                         yield None
-            change = self._change_of(key, item)
+            change = self._change_of(key, item, only_expires=not replies)
             if self._needs_part(change.request_bytes()):
                 yield self._take_part()
             self._commit.changes.append(change)
@@ -78,8 +78,10 @@ class CommitBuilder:
             yield self._take_part()
         yield self._last_operation(replies)
 
-    def _change_of(self, key: bytes, item: ViewEntry | None) -> KeyOperation:
-        """Returns the operation that gives `key` the state `item`. The pages of a collection must be encoded."""
+    def _change_of(self, key: bytes, item: ViewEntry | None, *, only_expires: bool) -> KeyOperation:
+        """Returns the operation that gives `key` the state `item`. The pages of a collection must be encoded.
+        `only_expires` says that no call has a stamp, and so none can have changed anything else.
+        """
         view = self._view
         if item is None:
             return Delete(key, namespace=view.namespace)
@@ -90,7 +92,7 @@ class CommitBuilder:
             return Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=view.namespace)
         encoded = item.collection.encode_root()
         view.grows = view.grows or encoded.footprint > item.collection.stored_footprint
-        return PutCollection(key, encoded.root, encoded.freed, expiry.ttl_ms, expiry.kind, view.namespace)
+        return PutCollection(key, encoded.root, encoded.freed, expiry.ttl_ms, expiry.kind, view.namespace, only_expires)
 
     def _needs_part(self, size: int) -> bool:
         """Counts the next record, of `size` bytes, and returns whether a part must be cut off before it. A commit that

@@ -10,7 +10,7 @@ from raftcache.statemachine.model.collection_records import PAGES, check_root, i
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.model.ttl import TtlKind, check_ttl
+from raftcache.statemachine.model.ttl import Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyOperation
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
@@ -33,6 +33,8 @@ class PutCollection(KeyOperation):
     ttl_ms: int = 0
     ttl_kind: TtlKind = TtlKind.FIXED
     namespace: U32 = DEFAULT_NAMESPACE
+    only_expires: bool = False
+    """Whether it only removes expired fields of a hash. The key then keeps its version and its lifetime."""
 
     def reads(self) -> bool:
         return False
@@ -54,6 +56,12 @@ class PutCollection(KeyOperation):
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.root) + _FREED_PAGE_BYTES * len(self.freed)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        lifetime = state.lifetime(self.ttl_ms, self.ttl_kind, state.get(self.key))
+        entry = state.get(self.key)
+        if self.only_expires and entry is not None:
+            lifetime = Lifetime(entry.expiry_ms, entry.sliding_ms, entry.lease)
+            state.unversioned = state.unversioned or set()
+            state.unversioned.add(self.key)
+        else:
+            lifetime = state.lifetime(self.ttl_ms, self.ttl_kind, entry)
         state.put_collection(self.key, self.root, lifetime, self.freed)
         return WriteResult(state.revision)
