@@ -127,6 +127,7 @@ from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine import stepped_commit
 from raftcache.statemachine.applier import EntryApplier
+from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.checksums import RecordChecksums
@@ -1326,6 +1327,13 @@ def ordered_write_passes_latched(patch: Patches) -> None:
 @_bug("a commit does not check that its collections are the versions that it has read", "a lost update", "hash")
 def commit_ignores_versions(patch: Patches) -> None:
     original = patch.set(OptimisticCommit, "evaluate", lambda self, state: original(replace(self, seen=[]), state))
+
+
+@_bug("a read hides an expired field by its clock alone", "time that decides state goes through the log", "field")
+def field_expires_without_a_commit(patch: Patches) -> None:
+    original = patch.set(
+        Hash, "__init__", lambda self, collection, now_ms, is_strict=False: original(self, collection, now_ms)
+    )
 
 
 @_bug("one write of a page in a hundred is lost, on all replicas alike", "state hashes cannot reveal it", "hash")

@@ -46,6 +46,7 @@ SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
     {"followers": reading_at_followers, "checkpoints": checkpointing, "cold pages": reading_cold_pages}
+    | {"field": lambda seed: plan_with(seed, "field")}
     | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}

@@ -17,7 +17,7 @@ from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
-from tests.simulation.workloads.redis_collections import HashWorkload, PopWorkload, QueueWorkload
+from tests.simulation.workloads.redis_collections import FieldWorkload, HashWorkload, PopWorkload, QueueWorkload
 from tests.simulation.workloads.replica_count import ReplicaCountWorkload
 from tests.simulation.workloads.senders import SenderWorkload
 from tests.simulation.workloads.splits import SplitWorkload
@@ -34,7 +34,12 @@ FEATURES: dict[str, type[Feature]] = {
 FIRST_SEED = 1040
 """The lowest seed that runs feature workloads. Tests name lower seeds, and those stay short."""
 SHARE = 0.4
-REDIS_FEATURES: dict[str, type[Feature]] = {"queue": QueueWorkload, "pop": PopWorkload, "hash": HashWorkload}
+REDIS_FEATURES: dict[str, type[Feature]] = {
+    "queue": QueueWorkload,
+    "pop": PopWorkload,
+    "hash": HashWorkload,
+    "field": FieldWorkload,
+}
 """The workloads that need the Redis server. A seed draws at most one, because each doubles its CPU time."""
 ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
     "backup": BackupWorkload,
@@ -67,7 +72,9 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:
-        drawn.append(redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload]))
+        drawn.append(
+            redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload, FieldWorkload])
+        )
     return drawn if plan.seed >= FIRST_SEED else []
 
 

@@ -2,6 +2,7 @@
 
 queue               an element is lost, doubled, invented, moved by nobody, or out of order
 hash                a field is not linearizable, an increment counts twice, or a read shows a part of a write
+field               a field of a hash expires early, comes back, expires although it has lost its TTL, or is never removed
 replies             an error that no fault explains, or a value that nobody has written
 pages               a page of a collection is missing, or belongs to no key
 in the end          every object can be read, and all unused pages are deleted
@@ -11,11 +12,14 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from faults.checkers.collections.queues import CONNECTION, OWN_NODE
+from faults.checkers.collections.replies import check_replies
+from faults.checkers.verdict import Verdict, ok, violation
 from faults.history import Op
-from faults.scenarios.exchange import Exchange
+from faults.scenarios.exchange import Command, Exchange, Steps
 from faults.scenarios.hashes import Hashes
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
 from faults.scenarios.scenario import Scenario
@@ -76,6 +80,10 @@ class ScenarioWorkload(Feature):
             self._unread.remove(ended.key)
             self._read_next()
 
+    def record(self, op: Op) -> None:
+        """Adds an operation that has just ended to the history."""
+        self.history.append(op)
+
     def _begin_next(self, client: _RedisClient) -> None:
         if not self.stopped:
             client.begin(self.scenario.draw(client.number))
@@ -133,6 +141,95 @@ class HashWorkload(ScenarioWorkload):
     database_kinds = ("pinned", "sharded")
 
 
+class ExpiringFields(Scenario):
+    """Clients write each field of a hash once, with a short TTL. Then they read the newest ones, and remove their TTLs.
+
+    The argument of a write is its fields and their TTL. Every other operation has the fields that it looks for, or None
+    for all, and its result is those that it has found.
+    """
+
+    def __init__(self, random: random.Random) -> None:
+        super().__init__(random)
+        self._newest: list[str] = []
+
+    def draw(self, client: int) -> Exchange:
+        key, luck = f"t{self._values // 60}", self.random.random()
+        if key not in self.keys or luck < 0.2:
+            self.keys[key], ttl_ms = None, self.random.choice([55, 60, 120, 180, 900])
+            fields = [str(self.fresh()) for _ in range(self.random.choice([1, 1, 12]))]
+            self._newest = [*self._newest[-3:], fields[-1]]
+            pairs = [word for field in fields for word in (field, "v" * 30)]
+            command = ("HSETEX", key, "PX", ttl_ms, "FIELDS", len(fields), *pairs)
+            return Exchange("hsetex", key, [fields, ttl_ms], "HSETEX", self._find(command, None))
+        field = self.random.choice(self._newest)
+        if luck < 0.3:
+            return Exchange(
+                "hpersist", key, [field], "HPERSIST", self._find(("HPERSIST", key, "FIELDS", 1, field), field)
+            )
+        if luck < 0.8:
+            return Exchange("hget", key, [field], "HGET", self._find(("HGET", key, field), field))
+        return self.read(key)
+
+    def read(self, key: str) -> Exchange:
+        return Exchange("hget", key, None, "HKEYS", self._find(("HKEYS", key), None))
+
+    def _find(self, command: Command, field: str | None) -> Steps:
+        [reply] = yield [command]
+        if field is not None:
+            return [] if reply in (None, [-2]) else [field]
+        return [each.decode() for each in reply] if isinstance(reply, list) else []
+
+    def check(self, history: Sequence[Op]) -> list[Verdict]:
+        return [check_replies(history), self._check_fields(history)]
+
+    def _check_fields(self, history: Sequence[Op]) -> Verdict:
+        for write in [op for op in history if op.op == "hsetex" and op.ok]:
+            later = [op for op in history if op.key == write.key and op.op != "hsetex" and op.ok]
+            for field in write.argument[0]:
+                found = [op for op in later if field in op.result]
+                miss = next((op for op in later if is_miss(op, write, field)), None)
+                for op in found if miss is not None else []:
+                    if op.start_ns > miss.end_ns or op.op == "hpersist":
+                        return violation("field", f"field {field} is missed, and not for good", [write, miss, op])
+        return ok("field", "no field came back")
+
+
+def is_miss(op: Op, write: Op, field: str) -> bool:
+    """Returns whether `op` has looked for `field` after `write` had set it, and has not found it."""
+    return op.start_ns > write.end_ns and field in (op.argument or [field]) and field not in op.result
+
+
+class FieldWorkload(ScenarioWorkload):
+    """Hashes whose fields expire, while wall clocks jump."""
+
+    random_stream, scenario_type = "Fields", ExpiringFields
+    database_kinds = ("pinned", "sharded")
+
+    def start(self) -> None:
+        super().start()
+        self._set_clock()
+
+    def _set_clock(self) -> None:
+        self.random.choice(list(self.world.nodes.values())).clock.jump_wall_ms(self.random.randint(-200_000, 300_000))
+        self.later(2_000, self._set_clock)
+
+    def record(self, op: Op) -> None:
+        world, writes = self.world, [each for each in self.history if each.op == "hsetex" and each.key == op.key]
+        for write in writes if op.ok and op.op != "hsetex" else []:
+            fields, ttl_ms = write.argument
+            if write.ok and any(is_miss(op, write, field) for field in fields):
+                world.checker.count("expired fields missed")
+                # The shard of a pinned database does not follow from the key, so any outage may have advanced its time.
+                has_jumped = any(at_ns >= write.start_ns for at_ns, _, _ in world.outages)
+                if not has_jumped and self.shard_time_passed_ms(op.key.encode(), write.start_ns) < ttl_ms:
+                    world.fail("field", f"a field has expired early\n  {write}\n  {op}")
+        super().record(op)
+
+    def unfinished(self) -> list[str]:
+        left = [each.shard for each in self._machines() if each.is_open and each.expiries.hashes]
+        return super().unfinished() + [f"shard {shard} has fields with a TTL" for shard in left]
+
+
 class _RedisClient:
     """Runs one operation at a time, and records it. It keeps its connection as long as its operations succeed."""
 
@@ -184,7 +281,7 @@ class _RedisClient:
         if died := [f"n{at}" for at, before in self._generations.items() if world.nodes[at].generation != before]:
             exchange.extra["died"] = died
         op = exchange.record(client=self.number, node=node, start_ns=self._start_ns, end_ns=world.now_ns)
-        self._workload.history.append(op)
+        self._workload.record(op)
         world.checker.count(f"Redis {op.op}: {op.status}")
         self.exchange = None
         if not op.ok:
