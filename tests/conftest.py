@@ -22,7 +22,7 @@ from hypothesis.internal.conjecture import providers
 
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.version import BUILD
-from tests.framework.processes.real_redis import NOT_COMPARED, redis, redis_cli  # noqa: F401 - fixtures
+from tests.framework.processes.real_redis import NOT_COMPARED, redis, redis_cli, valkey  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)

@@ -269,12 +269,20 @@ def expiry_of(record: bytes) -> int:
     """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it never does.
     A hash also expires with its last field.
     """
-    own_ms = int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
-    times = field_times_of(record)
+    own_ms, times = _own_expiry_of(record), field_times_of(record)
     if times is None or not times.last_ms:
         return own_ms
     last_ms = times.shard_time_of(times.last_ms)
     return min(own_ms or last_ms, last_ms)
+
+
+def _own_expiry_of(record: bytes) -> int:
+    return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
+
+
+def ends_with_fields(record: bytes) -> bool:
+    """Returns whether a verified record holds a hash whose last field expires before the key's own TTL is over."""
+    return expiry_of(record) != _own_expiry_of(record)
 
 
 def field_times_of(record: bytes) -> FieldTimes | None:

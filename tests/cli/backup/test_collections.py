@@ -92,6 +92,31 @@ def test_collections_survive_an_interrupted_restore(
     new.until(lambda: not any(machine.keys_in(PAGES) for machine in states))
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_fields_expire_at_their_time_of_day_after_a_restore(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The old shard's clock was an hour ahead of the time of day, and 30 s pass until the restore."""
+    old = RedisServers(1, limits=SMALL)
+    wire, (machine,) = old.connect(old.nodes[1]), machines(old, 1)
+    old.nodes[1].replica().clock._base_ms += 3_600_000
+    wire.pipeline([b"HSETEX", b"h", b"EX", b"40", b"FIELDS", b"61", *PAIRS], "HSET h kept 1")
+    wire.pipeline("HEXPIRE h 5 FIELDS 1 field1", [b"HSETEX", b"gone", b"EX", b"5", b"FIELDS", b"61", *PAIRS])
+    machine.flush()
+    archive = BackupArchive(str(tmp_path), "one")
+    archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+    new = RedisServers(1, limits=SMALL)
+    new.nodes[1].clock.advance_ns(30 * 10**9)
+    serve_admin_calls(new, monkeypatch)
+    result = run("backup", "restore", str(tmp_path))
+    assert 0 == result.exit_code, result.output
+    wire, (machine,) = new.connect(new.nodes[1]), machines(new, 1)
+    assert [[-2, pytest.approx(9, abs=2), -1], 0] == wire.pipeline("HTTL h FIELDS 3 field1 field2 kept", "EXISTS gone")
+    new.until(lambda: not machine.expiring and not machine.keys_in(PAGES))
+    assert [b"kept"] == wire.call("HKEYS h")
+
+
 @pytest.mark.interpreted
 def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

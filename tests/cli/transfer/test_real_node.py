@@ -31,7 +31,7 @@ from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest, Namespace
 from raftcache.gateway.grpc.kv.service import SERVICE
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2
-from tests.framework.processes.cluster import running
+from tests.framework.processes.cluster import running, wait_until
 
 NAMES = (f"space{number}" for number in count())
 
@@ -237,6 +237,39 @@ def test_an_export_says_which_collection_has_changed(space: Space, monkeypatch: 
         )
         space.cli("export", "--prefix", "l", code=ExitCode.FAILURE)
     assert "the list l changed" in space.cli("import", stdin="\n".join(lines), code=ExitCode.FAILURE)
+
+
+@pytest.mark.slow
+def test_fields_keep_their_ttls_in_a_file(space: Space) -> None:
+    """A hash is imported whole although all fields of its first part have expired, and one without live fields is not."""
+    pairs = " ".join(f"{number} v" for number in range(600))
+    space.redis(f"HSETEX large PXAT 4000000000001 FIELDS 600 {pairs}")
+    space.redis("HSETEX h PXAT 4000000000002 FIELDS 1 timed v")
+    lines = [json.loads(line) for line in space.cli("export").splitlines()]
+    first = next(line for line in lines if line.get("more"))
+    first["elements"] = [[field, value, 5] for field, value, _ in first["elements"]]
+    lines.append({"key": "gone", "type": "hash", "elements": [["f", "v", "5"]]})
+    space.cli("del", "--all", "--yes")
+    space.cli("import", stdin="\n".join(map(json.dumps, lines)))
+    assert ({b"h", b"large"}, 600 - len(first["elements"])) == (set(space.keys()), space.redis("HLEN large"))
+    assert [-1, 4_000_000_000_002] == space.redis("HPEXPIRETIME h FIELDS 2 field timed")
+    assert [4_000_000_000_001] == space.redis(f"HPEXPIRETIME large FIELDS 1 {space.redis('HRANDFIELD large').decode()}")
+
+
+@pytest.mark.slow
+def test_a_field_that_expires_does_not_stop_a_conversion(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its removal is no change of the namespace, and the copy has the same expiries."""
+    space.redis("HSETEX h PXAT 4000000000002 FIELDS 1 timed v")
+    space.redis("HSETEX h PX 1500 FIELDS 1 brief v")
+    copy = convert._copy_keys
+
+    def copy_and_wait(admin: AdminClient, **targets: Target) -> None:
+        copy(admin, **targets)
+        wait_until(lambda: space.commands.read([[b"HLEN", b"h"]]) == [2], "the field to expire")
+
+    monkeypatch.setattr(convert, "_copy_keys", copy_and_wait)
+    space.cli("namespace", "convert", space.name, "--pinned")
+    assert [-1, 4_000_000_000_002] == space.redis("HPEXPIRETIME h FIELDS 2 field timed")
 
 
 def test_a_namespace_is_converted_in_both_directions(space: Space) -> None:

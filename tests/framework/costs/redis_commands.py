@@ -519,7 +519,7 @@ def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
         command[max(2, len(command) - 1) :] = [b"0.001"]
     if b"count" in command:
         at = command.index(b"count")
-        command[at] = b"%d" % (len(command) - at - 1)
+        command[at] = b"%d" % ((len(command) - at - 1) // len(words))
     return command
 
 

@@ -37,8 +37,20 @@ def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
 def redis() -> Iterator[socket.socket]:
     """Starts a fresh Redis 7.4, and yields a socket that is connected to it."""
     require_redis()
+    yield from _connected("redis-server")
+
+
+@pytest.fixture
+def valkey() -> Iterator[socket.socket]:
+    """Is `redis` with Valkey 9, for the commands that Redis 7.4 lacks."""
+    if not shutil.which("valkey-server") or b" v=9." not in subprocess.check_output(["valkey-server", "--version"]):
+        pytest.skip("NOT COMPARED WITH VALKEY: valkey-server 9 is not installed")
+    yield from _connected("valkey-server")
+
+
+def _connected(program: str) -> Iterator[socket.socket]:
     port = free_port()
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:
         try:
             wait_until(lambda: connection.connect_ex(("127.0.0.1", port)) == 0, "Redis to listen")

@@ -4,6 +4,7 @@ from raftcache.statemachine.collections.collection import (
     UNCOUNTED_GROUP_BYTES_MAX,
     Collection,
     decode_collection,
+    fields_of_root,
     new_collection,
 )
 from raftcache.statemachine.collections.nodes import Branch, TreeNode, decode_fields, node_of
@@ -89,7 +90,7 @@ def reachable_pages(root: bytes, pages: dict[int, bytes]) -> list[int]:
         return node_footprint(node.size) + (sum(node.footprints) if isinstance(node, Branch) else 0)
 
     _, footprint, _, last_number = ROOT_HEAD.unpack_from(root)
-    _, _, state, *tops = decode_fields(root[ROOT_HEAD.size :])
+    _, _, state, *tops = fields_of_root(root)
     first, *others = [footprint_of(node_of(*top[:2])) + sum(map(len, top[2:])) for top in tops]
     uncounted = min(sum(others), first, UNCOUNTED_GROUP_BYTES_MAX) if root[0] == ValueType.STREAM else 0
     assert footprint == len(state) + first + sum(others) - uncounted

@@ -615,6 +615,8 @@ class CallExecutor:
             return True
         if result.succeeded:
             if isinstance(result, CommitResult) and result.cached_reply is not None:
+                if len(batch.finished) > 1:
+                    raise Contended("the only call with a stamp has taken effect before, and the others have not")
                 batch.finished[0].response = result.cached_reply
             if view is not None and not batch.is_committing:
                 # Only the history of a leader proves that a key under WATCH has stayed absent.

@@ -110,6 +110,16 @@ def test_every_type_is_shown_in_parts() -> None:
     assert [("5-1", "f v")] == bench.show(b"stream")["elements"]
 
 
+def test_an_expired_field_is_not_shown() -> None:
+    """It keeps its position until it is removed."""
+    bench = Browsing("pinned")
+    bench.wire.pipeline("HSETEX h PX 1 FIELDS 1 a 1", "HSETEX h EX 9 FIELDS 1 b 2")
+    for node in bench.nodes:
+        node.clock.advance_ns(10**6)
+    shown = bench.show(b"h")
+    assert ([("b", "2")], 2) == (shown["elements"], shown["end"])
+
+
 @pytest.mark.parametrize("assembled_bytes_max", [0, 1 << 20])
 def test_a_string_in_chunks_is_shown_as_a_string(monkeypatch: pytest.MonkeyPatch, assembled_bytes_max: int) -> None:
     """That holds also if it is too long for a scan to return."""

@@ -27,6 +27,7 @@ from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.shares import NO_OWNER
 from raftcache.statemachine.collections.collection import events_of_root
 from raftcache.statemachine.model.collection_records import root_head_of
+from raftcache.statemachine.model.layout import ends_with_fields
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.changes import Change, ChangeKind
@@ -54,6 +55,8 @@ _TYPE_FLAGS: Final = "$hslzt"
 
 def _events_of(change: Change) -> list[tuple[str, bytes]]:
     """Returns the flag and name of a change's keyspace events. A collection has one for each kind of command."""
+    if change.kind is ChangeKind.EXPIRED and change.old is not None and ends_with_fields(change.old):
+        return [("h", b"hexpired"), ("g", b"del")]
     entry = change.after() if root_head_of(change.new) else None
     if entry is None or entry.value_type is ValueType.BITMAP:
         return [_EVENTS[change.kind]]
