@@ -48,6 +48,9 @@ class CollectionType:
 
 TYPES = {
     "hash": CollectionType("HLEN", lambda key, names: [("HSET", key, *_twice(names))]),
+    "hash with TTLs": CollectionType(
+        "HLEN", lambda key, names: [("HSETEX", key, "EX", 86_400, "FIELDS", len(names), *_twice(names))]
+    ),
     "set": CollectionType("SCARD", lambda key, names: [("SADD", key, *names)]),
     "list": CollectionType("LLEN", lambda key, names: [("RPUSH", key, *names)]),
     "sorted set": CollectionType("ZCARD", lambda key, names: [("ZADD", key, *_twice(names))]),
@@ -90,6 +93,7 @@ COMMANDS = {
     "HGET": ElementCommand("hash", lambda name: [name]),
     "HSET": ElementCommand("hash", lambda name: [f"{name}+", name], _remove_new("HDEL")),
     "HDEL": ElementCommand("hash", lambda name: [name], _add_again("hash")),
+    "HEXPIRE": ElementCommand("hash with TTLs", lambda name: [90_000, "FIELDS", 1, name]),
     "SADD": ElementCommand("set", lambda name: [f"{name}+"], _remove_new("SREM")),
     "SISMEMBER": ElementCommand("set", lambda name: [name]),
     "LPUSH": ElementCommand("list", lambda name: [name], lambda key, names, size: [("LPOP", key, len(names))]),

@@ -146,7 +146,7 @@ OVERVIEW = (
 HOT_COMMANDS = ("LPUSH", "RPOP", "HSET", "ZADD")
 ON_ONE_ELEMENT = (
     *map(_on_one_element, ("HGET", "HSET", "HDEL", "SADD", "SISMEMBER", "LPUSH", "RPOP", "LINDEX")),
-    *map(_on_one_element, ("ZADD", "ZSCORE", "ZRANK", "ZPOPMIN", "GEOSEARCH", "XADD")),
+    *map(_on_one_element, ("ZADD", "ZSCORE", "ZRANK", "ZPOPMIN", "GEOSEARCH", "XADD", "HEXPIRE")),
 )
 COLLECTIONS = (
     Workload("hot-writes", "hot-key", "one hot key", "set", (*HOT_COMMANDS, "SET"), 50, seconds=2),

@@ -14,6 +14,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.statemachine.collections.consumer_groups import UNKNOWN, PendingEntry, add_group
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.hash import Hash, update_field_times
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.stream import EntryStream
 from raftcache.statemachine.model.results import ValueType
@@ -31,6 +32,7 @@ from tests.framework.statemachine.collections import StoredCollection
 SHAPES = ("small", "prefixed", "large")
 TYPES = {
     "{t}hash": ValueType.HASH,
+    "{t}timed": ValueType.HASH,
     "{t}set": ValueType.SET,
     "{t}set2": ValueType.SET,
     "{t}list": ValueType.LIST,
@@ -38,7 +40,8 @@ TYPES = {
     "{t}stream": ValueType.STREAM,
 }
 """The keys that hold a large collection when a line names them. The two sets have half of their members in common. The
-first half of the stream is pending in `group`, for the consumers `even` and `odd` in turn.
+first half of the stream is pending in `group`, for the consumers `even` and `odd` in turn. All fields of `{t}timed` have
+TTLs, and every other one has expired.
 """
 
 LINES = {
@@ -46,6 +49,9 @@ LINES = {
     for name, template in TEMPLATES.items()
     if any(key in template for key in TYPES)
 } | {
+    "hgetall with expired fields": "HGETALL {t}timed",
+    "hrandfield with expired fields": "HRANDFIELD {t}timed some",
+    "hpersist with expired fields": "HPERSIST {t}timed FIELDS count [word]...",
     "hscan of everything": "HSCAN {t}hash 0 COUNT 1000000",
     "hrandfield of distinct fields": "HRANDFIELD {t}hash most",
     "spop of a part": "SPOP {t}set some",
@@ -104,6 +110,7 @@ REPRESENTATIVE = (
 """Lines that together use every mechanism that bounds the cost of a command on a collection."""
 
 _PREFIXED_BYTES = 1000
+_LATE_MS = 10**13
 _STRIDE = 7919
 """A prime, whose multiples spread a command's elements over the whole collection."""
 
@@ -192,7 +199,8 @@ def _command_of(line: str, stored: Stored, repeats: int, offset: int = 0) -> Com
             break
         command += group
     if b"count" in command:
-        command[command.index(b"count")] = b"1"
+        at = command.index(b"count")
+        command[at] = b"%d" % ((len(command) - at - 1) // len(words))
     return command
 
 
@@ -211,6 +219,11 @@ def encoded_collection(stored: Stored) -> tuple[bytes, list[tuple[bytes, int, by
             EntryStream(collection).append(number.to_bytes(8, "big") + bytes(8), [b"f", element])
         else:
             FieldMap(collection).put(element, b"1" if value_type is ValueType.HASH else b"")
+        if stored.key == "{t}timed":
+            expiry_ms = number + number % 2 * _LATE_MS
+            Hash(collection, 0).expire(element, left_ms=expiry_ms, unix_ms=expiry_ms)
+    if stored.key == "{t}timed":
+        update_field_times(collection)
     if value_type is ValueType.STREAM:
         group = add_group(collection, b"group", (stored.length // 2).to_bytes(8, "big") + bytes(8), UNKNOWN)
         consumers = [group.add_consumer(name, 0).number for name in (b"even", b"odd")]
@@ -240,7 +253,7 @@ def filling_of(stored: Stored) -> Iterator[Command]:
                 b">",
             ]
         return
-    name = {"{t}hash": b"HSET", "{t}list": b"RPUSH", "{t}zset": b"ZADD"}.get(stored.key, b"SADD")
+    name = {"{t}hash": b"HSET", "{t}timed": b"HSET", "{t}list": b"RPUSH", "{t}zset": b"ZADD"}.get(stored.key, b"SADD")
     step = max(1, min(sizes.call_pages // 6, sizes.call_bytes // (6 * len(stored.element(0)))))
     for at in range(0, len(numbers), step):
         command = [name, key]
@@ -248,3 +261,7 @@ def filling_of(stored: Stored) -> Iterator[Command]:
             command += [b"%d" % stored.score(number)] * (name == b"ZADD")
             command += [stored.element(number), *[b"1"] * (name == b"HSET")]
         yield command
+        for odd in range(2 if stored.key == "{t}timed" else 0):
+            fields = [stored.element(number) for number in numbers[at : at + step] if number % 2 == odd]
+            if fields:
+                yield [b"HPEXPIRE", key, b"%d" % (1 + odd * _LATE_MS), b"FIELDS", b"%d" % len(fields), *fields]
