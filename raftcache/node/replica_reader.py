@@ -201,6 +201,10 @@ class ReplicaReader:
                 table.records.nonblocking = False
             self.wait_for_pages()
 
+    def added_field_ttls(self) -> int:
+        """Returns `ExpiryIndex.added_fields`."""
+        return self._machine.expiries.added_fields
+
     def hashes_due(self, due_ms: int, most: int) -> list[tuple[int, bytes]]:
         """Returns the namespace and key of up to `most` hashes with a field that expires by the shard time `due_ms`.
         The namespaces get equal shares, in random order.

@@ -36,7 +36,7 @@ from raftcache.statemachine.model.layout import (
     data_prefix,
     decode_record,
     expiry_of,
-    field_expiry_of,
+    field_times_of,
     namespace_of,
     slot_of_record,
     table_end,
@@ -123,7 +123,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
             # Without the wall-clock time, nobody can tell when a key with a TTL expires.
             stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
             partial.lose(
-                [_whole_key(key, record) for key, record in stored if expiry_of(record) or field_expiry_of(record)]
+                [_whole_key(key, record) for key, record in stored if expiry_of(record) or field_times_of(record)]
             )
             machine.flush()
         partial.lose(check_collections(machine.table))

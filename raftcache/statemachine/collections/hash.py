@@ -31,7 +31,7 @@ _EXPIRY: Final = Struct(">QQ")
 
 
 class Hash(FieldMap):
-    """A collection that is used as a hash, at one moment. Expired fields are absent for all methods but `item_at`.
+    """A collection that is used as a hash, at one moment. Expired fields are absent for all methods but `item_at` and `scan`.
 
     After a change, `update_field_times` must be called. This object must not be used afterwards.
     """
@@ -61,7 +61,7 @@ class Hash(FieldMap):
         return self._has_expired and (expiry := self._expiry_of(field)) is not None and self._is_over(expiry[0])
 
     def get(self, field: bytes) -> bytes | None:
-        return None if self.is_expired(field) else super().get(field)
+        return None if self._has_expired and self.is_expired(field) else super().get(field)
 
     def preload(self, fields: list[bytes], at: int) -> None:
         if self._expiries is None:
@@ -93,7 +93,7 @@ class Hash(FieldMap):
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
         """The positions count expired fields too."""
         chunks = super().chunks(lo, hi)
-        return (self._alive(fields, values) for fields, values in chunks) if self._has_expired else chunks
+        return self._without_expired(chunks) if self._has_expired else chunks
 
     # --- TTLs ---------------------------------------------------------------------------------------------------------
 
@@ -106,13 +106,13 @@ class Hash(FieldMap):
 
     def expire(self, field: bytes, *, left_ms: int, unix_ms: int) -> None:
         """Makes an existing field expire in `left_ms`, which must be positive. `unix_ms` is that time for `ttl`."""
-        collection = self.collection
-        if self._expiries is None:
+        collection, expiries = self.collection, self._expiries
+        if expiries is None:
             collection.add_trees(3)
-            collection.field_times = FieldTimes(0, self._now_ms, 0, 0)
-            self._expiries = FieldMap(collection, 1)
+            collection.field_times = FieldTimes(0, self._now_ms, 0, 0, 0)
+            expiries = self._expiries = FieldMap(collection, 1)
         encoded: bytes = _EXPIRY.pack(self._now_ms + min(left_ms, _LEFT_MS_MAX), unix_ms)
-        old = self._expiries.put(field, encoded)
+        old = expiries.put(field, encoded)
         if old is not None:
             collection.trees[2].remove(old[:_TIME_BYTES] + field)
         # A field counts once against the size of a call, as its user would count it.
@@ -130,7 +130,7 @@ class Hash(FieldMap):
         """Moves the horizon to the present, and removes up to `most` expired fields, the oldest first."""
         collection, times = self.collection, self.collection.field_times
         assert times is not None, "a hash without TTLs has no expired fields"
-        collection.field_times = FieldTimes(times.offset_ms, self._now_ms, times.first_ms, times.last_ms)
+        collection.field_times = FieldTimes(times.offset_ms, self._now_ms, times.first_ms, times.last_ms, times.count)
         fields: list[bytes] = []
         for keys, _ in collection.trees[2].chunks(0, min(most, _count_through(collection, self._now_ms))):
             fields += [key[_TIME_BYTES:] for key in keys]
@@ -158,9 +158,10 @@ class Hash(FieldMap):
             raise FieldsDue("the read must wait until the expiry of a field is logged")
         return expiry_ms <= self._now_ms
 
-    def _alive(self, fields: list[bytes], values: list[bytes]) -> Chunk:
-        kept = [at for at, field in enumerate(fields) if not self.is_expired(field)]
-        return [fields[at] for at in kept], [values[at] for at in kept]
+    def _without_expired(self, chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+        for fields, values in chunks:
+            kept = [at for at, field in enumerate(fields) if not self.is_expired(field)]
+            yield [fields[at] for at in kept], [values[at] for at in kept]
 
     def _touch_pages(self, field: bytes) -> None:
         """Reads the pages that a change of `field` needs."""
@@ -178,7 +179,8 @@ def update_field_times(collection: Collection) -> None:
     if 0 < last_ms <= times.horizon_ms:
         trees[0] = empty_tree(collection.pager)  # Deleting the key frees all pages.
     elif count:
-        collection.field_times = FieldTimes(times.offset_ms, times.horizon_ms, _expiry_at(collection, 0), last_ms)
+        first_ms = _expiry_at(collection, 0)
+        collection.field_times = FieldTimes(times.offset_ms, times.horizon_ms, first_ms, last_ms, count)
     else:
         collection.trees, collection.field_times = trees[:1], None
 

@@ -5,6 +5,7 @@ disk it would cost each put two more records.
 """
 
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
+from raftcache.statemachine.model.ttl import FieldTimes
 
 
 class ExpiryIndex:
@@ -20,6 +21,8 @@ class ExpiryIndex:
         """The number of keys that have gained a TTL since the state was loaded. Expired keys must be removed as fast as
         this number grows.
         """
+        self.added_fields = 0
+        """The same number for the fields of hashes."""
 
     def of(self, namespace: int) -> ScoredKeySet:
         """Returns the keys with a TTL in `namespace`, scored by expiry. The set is created if it is missing."""
@@ -28,15 +31,16 @@ class ExpiryIndex:
             order = self._orders[namespace] = ScoredKeySet()
         return order
 
-    def move_hash(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
-        """Changes the score of a key in `hashes`, where 0 stands for none."""
+    def update_hash(self, namespace: int, key: bytes, *, old: FieldTimes | None, new: FieldTimes | None) -> None:
+        """Notes that the `FieldTimes` of a key have changed."""
         order = self.hashes.get(namespace)
         if order is None:
             order = self.hashes[namespace] = ScoredKeySet()
-        if old_ms:
-            order.discard(old_ms, key)
-        if new_ms:
-            order.add(new_ms, key)
+        if old is not None:
+            order.discard(old.shard_time_of(old.first_ms), key)
+        if new is not None:
+            order.add(new.shard_time_of(new.first_ms), key)
+            self.added_fields += max(0, new.count - (0 if old is None else old.count))
         if not order.count:
             del self.hashes[namespace]
 

@@ -95,7 +95,7 @@ def shift_field_times(root: bytes, by_ms: int) -> bytes:
     times = field_times_of_root(root)
     if times is None:
         return root
-    shifted = FieldTimes(times.offset_ms + by_ms, times.horizon_ms, times.first_ms, times.last_ms)
+    shifted = FieldTimes(times.offset_ms + by_ms, times.horizon_ms, times.first_ms, times.last_ms, times.count)
     return root[:ROOT_HEAD_BYTES] + shifted.encode() + root[ROOT_HEAD_BYTES + FIELD_TIMES_BYTES :]
 
 

@@ -290,12 +290,6 @@ def field_times_of(record: bytes) -> FieldTimes | None:
     return field_times_at(record, value_offset(record) + ROOT_HEAD_BYTES) if record[1] & COLLECTION else None
 
 
-def field_expiry_of(record: bytes) -> int:
-    """Returns the shard time at which the first field of the hash in a verified record expires, or 0 if none does."""
-    times = field_times_of(record)
-    return 0 if times is None else times.shard_time_of(times.first_ms)
-
-
 def lease_of(record: bytes) -> int:
     """Returns the id of the lease that the key of a verified record is attached to, or 0 if it has none."""
     return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] & HAS_LIFETIME else 0

@@ -72,17 +72,21 @@ class FieldTimes:
     """The earliest expiry of a stored field."""
     last_ms: int
     """The latest expiry, with which the key expires too. It is 0 if some field has no TTL."""
+    count: int
+    """The number of stored fields with a TTL."""
 
     def encode(self) -> bytes:
         """Returns the `FIELD_TIMES_BYTES` that stand for these times in a root."""
-        return _FIELD_TIMES.pack(_FIELD_TIMES_MARK, self.offset_ms, self.horizon_ms, self.first_ms, self.last_ms)
+        return _FIELD_TIMES.pack(
+            _FIELD_TIMES_MARK, self.offset_ms, self.horizon_ms, self.first_ms, self.last_ms, self.count
+        )
 
     def shard_time_of(self, time_ms: int) -> int:
         """Converts a hash time to shard time. In both, 0 means never."""
         return max(1, time_ms + self.offset_ms) if time_ms else 0
 
 
-_FIELD_TIMES: Final = Struct(">Bqqqq")
+_FIELD_TIMES: Final = Struct(">BqqqqQ")
 FIELD_TIMES_BYTES: Final[int] = _FIELD_TIMES.size
 _FIELD_TIMES_MARK: Final = 0xC1
 """The only byte with which no MessagePack value begins, as the rest of a root does."""
@@ -92,8 +96,8 @@ def field_times_at(data: bytes, at: int) -> FieldTimes | None:
     """Decodes the `FieldTimes` at offset `at` of `data`, or returns None if there are none."""
     if len(data) < at + FIELD_TIMES_BYTES or data[at] != _FIELD_TIMES_MARK:
         return None
-    _, offset_ms, horizon_ms, first_ms, last_ms = _FIELD_TIMES.unpack_from(data, at)
-    return FieldTimes(offset_ms, horizon_ms, first_ms, last_ms)
+    _, offset_ms, horizon_ms, first_ms, last_ms, count = _FIELD_TIMES.unpack_from(data, at)
+    return FieldTimes(offset_ms, horizon_ms, first_ms, last_ms, count)
 
 
 def lifetime_after_use(entry: "KeyEntry", now_ms: int) -> Lifetime:

@@ -62,7 +62,7 @@ from raftcache.statemachine.model.layout import (
     encode_lifetime,
     encode_long_key,
     expiry_of,
-    field_expiry_of,
+    field_times_of,
     is_sealed,
     lease_of,
     long_key_of,
@@ -89,7 +89,7 @@ from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, slot_in, slots_in
-from raftcache.statemachine.model.ttl import FOREVER, Lifetime
+from raftcache.statemachine.model.ttl import FOREVER, FieldTimes, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
@@ -709,7 +709,9 @@ class KeyTable:
         used = self.usage.get(namespace)
         if used is None:
             used = self.usage[namespace] = NamespaceUsage()
-        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = old_field_ms = new_field_ms = 0
+        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
+        old_times: FieldTimes | None = None
+        new_times: FieldTimes | None = None
         if old is None:
             self.fingerprints.add(record_key)  # First, because a key that the store hides is damage, and no bug.
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
@@ -718,7 +720,7 @@ class KeyTable:
             slot_hash.subtract(old)
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
-                old_expiry_ms, old_lease, old_field_ms = expiry_of(old), lease_of(old), field_expiry_of(old)
+                old_expiry_ms, old_lease, old_times = expiry_of(old), lease_of(old), field_times_of(old)
                 if old[1] & COLLECTION and not self.is_filling:
                     self._maybe_release_pages(slot, old, new)
         if new is None:
@@ -735,7 +737,7 @@ class KeyTable:
             slot_hash.add(new)
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
-                new_expiry_ms, new_lease, new_field_ms = expiry_of(new), lease_of(new), field_expiry_of(new)
+                new_expiry_ms, new_lease, new_times = expiry_of(new), lease_of(new), field_times_of(new)
         if self.split_copy_tracker is not None:
             self.split_copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
         self.records.set(record_key, new, old)
@@ -748,8 +750,8 @@ class KeyTable:
                 self.slot_indexes[namespace].update(key, exists=added > 0)
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
-        if old_field_ms != new_field_ms:
-            self.expiries.move_hash(namespace, key, old_ms=old_field_ms, new_ms=new_field_ms)
+        if old_times is not None or new_times is not None:
+            self.expiries.update_hash(namespace, key, old=old_times, new=new_times)
         if new_expiry_ms and new_lease:
             self.expiries.leased[namespace, key] = new_expiry_ms
         elif old_expiry_ms and self.expiries.leased:

@@ -18,7 +18,7 @@ from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     TABLE_IDEMPOTENCY,
     expiry_of,
-    field_expiry_of,
+    field_times_of,
     lease_of,
     mod_revision_of,
     namespace_of,
@@ -129,7 +129,7 @@ class StateIndexes:
             self.expiries.of(namespace).add(expiry_ms, key)
             if lease:
                 self.expiries.leased[namespace, key] = expiry_ms
-        if field_ms := field_expiry_of(record):
-            self.expiries.move_hash(namespace, key, old_ms=0, new_ms=field_ms)
+        if (times := field_times_of(record)) is not None:
+            self.expiries.update_hash(namespace, key, old=None, new=times)
         if not lease and (policy := self.eviction_policies.get(namespace)) is not None:
             policy.add_by_age(key, max(0, self._revision - mod_revision_of(record)))

@@ -172,7 +172,9 @@ def random_fields(
     """Runs HRANDFIELD or ZRANDMEMBER. With the option `flag`, each field has its value as `show` formats it."""
     if not options.left():
         fields = _fields_to_read(view, key, value_type)
-        return next(random_chunks(view, fields, -1))[0][0] if fields.length() else None
+        if fields.length() < fields.stored_length():
+            return next(random_chunks(view, fields, -1))[0][0]
+        return fields.item_at(view.random.randrange(fields.length()))[0] if fields.length() else None
     count, with_values = parse_negatable(options.take()), options.accept(flag)
     options.finish()
     if with_values and abs(count) > INTEGER_MAX // 2:

@@ -7,7 +7,8 @@ from itertools import pairwise
 
 import pytest
 
-from raftcache.gateway.redis.commands.collections.hashes.expirer import ROUND_FIELDS_MAX
+from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.commands.collections.hashes.expirer import ROUND_FIELDS_MIN
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT, decode_leader_call
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
@@ -126,11 +127,11 @@ def test_a_hash_that_loses_its_ttls_takes_no_more_space_than_before() -> None:
 
 def test_no_command_sees_a_field_that_has_expired_and_is_still_stored() -> None:
     """A field lives to its last millisecond. Then it is absent at once, for reads at a follower and for writes."""
-    servers = RedisServers(limits=TINY_PAGES, kind="pinned")
+    servers = RedisServers(limits=replace(TINY_PAGES, collection_page_bytes=300), kind="pinned")
     wire = servers.connect()
-    wire.pipeline(hsetex(b"h", 50, range(200)), "HSET h kept 1", "SADD s h")
+    wire.pipeline(hsetex(b"h", 50, range(-60, 100)), "HSET h kept 1", "SADD s h")
     pass_ms(servers, 49)
-    assert [b"199", 201, [1]] == wire.pipeline("HGET h 199", "HLEN h", "HPTTL h FIELDS 1 199")
+    assert [b"99", 161, [1]] == wire.pipeline("HGET h 99", "HLEN h", "HPTTL h FIELDS 1 99")
     pass_ms(servers, 1)
     for command, expected in [
         ("HGET h 99", None),
@@ -151,7 +152,7 @@ def test_no_command_sees_a_field_that_has_expired_and_is_still_stored() -> None:
         ("HLEN copy", 4),
     ]:
         assert expected == wire.call(command), command
-    assert length_of_root(stored(servers, b"h").root) > 100
+    assert length_of_root(stored(servers, b"h").root) > 4
     assert [4, 0] == wire.pipeline("HDEL h kept 97 98 99", "EXISTS h")
     servers.until(lambda: length_of_root(stored(servers, b"copy").root) == 4)
     check_pages_of(servers)
@@ -275,12 +276,29 @@ def test_many_fields_are_removed_in_bounded_rounds(monkeypatch: pytest.MonkeyPat
     servers.tick()
     assert not servers.nodes[1].replica().machine.expiring
     removed = [(old[0] - new[0], old[1] - new[1]) for old, new in pairwise(lengths)]
-    assert (ROUND_FIELDS_MAX, 2) == tuple(map(max, zip(*removed, strict=True)))
+    assert (ROUND_FIELDS_MIN, 2) == tuple(map(max, zip(*removed, strict=True)))
     check_pages_of(servers)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+def test_removal_keeps_up_with_large_writes() -> None:
+    """Each write gives more fields a TTL than a round of the least size removes, and the expired ones do not pile up."""
+    servers, wire = alone(limits=LimitsSection())
+    node, count = servers.nodes[1], 4 * ROUND_FIELDS_MIN
+    wire.pipeline("HSET h kept 1", hsetex(b"h", 1, range(-2 * count, 0)))
+    pass_ms(servers, 1)
+    for step in range(8):
+        node.engine.expiry.tick()
+        wire.received.clear()
+        wire.send(hsetex(b"h", 1, range(step * count, (step + 1) * count)))
+        while not wire.received:
+            node.scheduler.step()
+        pass_ms(servers, 1)
+    assert length_of_root(stored(servers, b"h").root) < 4 * count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.long), 1])
 def test_random_commands_agree_with_a_model_while_time_passes(seed: int) -> None:
     """Reads and writes see exactly the unexpired fields, whether the others are removed in the background or not."""
     servers, wire = alone()
@@ -319,6 +337,7 @@ def test_ttls_outlast_a_restart_and_a_wrong_clock() -> None:
     servers.connect().pipeline("HSETEX h EX 12 FIELDS 1 f v", "HSET h kept 1")
     end_ns = servers.nodes.lead().clock.monotonic_ns() + 12 * 10**9
     witness = servers.nodes.lead().clock
+    servers.nodes.tick(2)
     node.engine.checkpointer.begin(node.replica())
     servers.nodes.tick(12)
     node.crash()
