@@ -8,7 +8,7 @@ Rules of this file:
 Caveat: the reads are not linearizable. A leader that was deposed a moment ago may still answer.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from raftcache.server.http.console.text import abbreviated, leading_part, printa
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.bitmap import Bitmap
-from raftcache.statemachine.collections.collection import decode_collection, length_of_root
+from raftcache.statemachine.collections.collection import Collection, decode_collection, length_of_root
 from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
@@ -158,12 +158,14 @@ class KeyReader:
         pages, elements = reader.pages_of(entry, request.namespace), []
         lo, hi = min(offset, summary.length), min(offset + ELEMENTS_MAX, summary.length)
         collection, end, shown_bytes = decode_collection(entry.root, pages, 0), lo, 0
-        while end < hi and shown_bytes < VALUE_BYTES_MAX and pages.read_bytes < READ_BYTES_MAX:
-            for element in elements_of(collection, end, end + 1, reader.shard_time_ms):
+        for element in _elements_by_position(collection, lo, hi, reader.shard_time_ms):
+            if element is not None:
                 label, content = _labeled(element, collection.value_type, end)
                 elements.append((abbreviated(label, ELEMENT_BYTES_MAX), abbreviated(content, ELEMENT_BYTES_MAX)))
                 shown_bytes += min(len(label), ELEMENT_BYTES_MAX) + min(len(content), ELEMENT_BYTES_MAX)
             end += 1
+            if shown_bytes >= VALUE_BYTES_MAX or pages.read_bytes >= READ_BYTES_MAX:
+                break
         return ValuePreview(summary, offset + end - lo, elements=elements)
 
     def _scan(self, shard: ShardId, scan: Scan) -> tuple[ReplicaReader, ScanResult]:
@@ -191,6 +193,13 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
         used_bytes=collection_footprint(key_bytes, root) if root else footprint(key_bytes, len(entry.value)),
         length=length_of_root(root) if root and entry.value_type is not ValueType.BITMAP else string_bytes(entry),
     )
+
+
+def _elements_by_position(collection: Collection, lo: int, hi: int, now_ms: int) -> Iterator[list[bytes] | None]:
+    """Is `elements_of`, with None for each expired field."""
+    if collection.field_times is None:
+        return elements_of(collection, lo, hi)
+    return (next(elements_of(collection, at, at + 1, now_ms), None) for at in range(lo, hi))
 
 
 def _labeled(element: list[bytes], value_type: ValueType, position: int) -> tuple[bytes, bytes]:

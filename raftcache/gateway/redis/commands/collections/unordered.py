@@ -132,7 +132,7 @@ def encoding_of(fields: FieldMap) -> bytes:
     for names, values in fields.chunks():
         if max(map(len, names + values), default=0) > SMALL_ELEMENT_BYTES_MAX:
             return general
-    return b"listpack"
+    return b"listpack" if fields.collection.field_times is None else b"listpackex"
 
 
 def are_integers(members: list[bytes]) -> bool:

@@ -96,6 +96,7 @@ def test_commands_set_keep_and_clear_ttls() -> None:
         ("HSETEX h EX 100 FIELDS 3 a 1 b 2 c 3", 1),
         ("HSETEX h FNX FIELDS 2 a 9 d 9", 0),
         ("TTL h", -1),
+        ("OBJECT ENCODING h", b"listpackex"),
         ("EXPIRE h 500", 1),
         ("HEXPIRE h 50 GT FIELDS 2 a x", [0, -2]),
         ("HPEXPIRE h 50000 LT FIELDS 1 a", [1]),
