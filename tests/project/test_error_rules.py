@@ -80,5 +80,5 @@ def test_the_state_machine_raises_no_case(modules: list[Module]) -> None:
     cases = {name for name, cls in vars(errors).items() if getattr(cls, "case", "")}
     nodes = [node for module in modules if module.name.startswith("raftcache/statemachine/") for node in module.nodes]
     assert cases
-    # `NotCached` ends only an attempt, and never becomes a result.
-    assert {"NotCached"} == cases & {node.name for node in nodes if isinstance(node, ast.alias)}
+    # These end only an attempt to read, and never become a result.
+    assert {"FieldsDue", "NotCached"} == cases & {node.name for node in nodes if isinstance(node, ast.alias)}

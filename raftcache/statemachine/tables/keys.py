@@ -726,13 +726,7 @@ class KeyTable:
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
-            if (stats := self.namespaces.stats.get(namespace)) is not None:
-                if kind is ChangeKind.EVICTED:
-                    stats.evictions += 1
-                    self.evicted[namespace] = self.evicted.get(namespace, 0) + 1
-                elif kind is ChangeKind.EXPIRED:
-                    stats.expirations += 1
-                    self.expired[namespace] = self.expired.get(namespace, 0) + 1
+            self._count_removal(kind, namespace)
         else:
             slot_hash.add(new)
             used.record_bytes += record_footprint(len(key), new)
@@ -774,6 +768,15 @@ class KeyTable:
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
         if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
             self.changes.add(kind, namespace, key, self.revision, old, new)
+
+    def _count_removal(self, kind: ChangeKind, namespace: int) -> None:
+        if (stats := self.namespaces.stats.get(namespace)) is not None:
+            if kind is ChangeKind.EVICTED:
+                stats.evictions += 1
+                self.evicted[namespace] = self.evicted.get(namespace, 0) + 1
+            elif kind is ChangeKind.EXPIRED:
+                stats.expirations += 1
+                self.expired[namespace] = self.expired.get(namespace, 0) + 1
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
         """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`, where 0 means no TTL."""
