@@ -188,7 +188,10 @@ class ClockSync:
             return
         poll.done = True
         # A response was under way for at most as long as the poll took.
-        time.day_offsets_ms = median_low(walls_ms), median_high(walls_ms) + (now_ns - poll.began_ns) // NS_PER_MS + 1
+        earliest_ms, error_ms = median_low(walls_ms), (now_ns - poll.began_ns) // NS_PER_MS + 1
+        if time.synced_term == poll.term and abs(earliest_ms - time.day_offsets_ms[0]) <= error_ms:
+            earliest_ms = time.day_offsets_ms[0]  # Otherwise each poll would shift the expiry times that clients read.
+        time.day_offsets_ms = earliest_ms, median_high(walls_ms) + error_ms
         if time.synced_term != poll.term:
             self._set_shard_time(replica, poll, now_ns)
 

@@ -68,7 +68,9 @@ class ShardClock:
         that has synced its clock with the voters.
         """
         earliest_ms, latest_ms = self.day_offsets_ms
-        return max(1, now_ns // NS_PER_MS + earliest_ms), max(1, now_ns // NS_PER_MS + latest_ms)
+        # The earliest time advances together with `now_ms`, so that converting between them gives the same both ways.
+        earliest_ms += (now_ns - self._base_ns % NS_PER_MS) // NS_PER_MS
+        return max(1, earliest_ms), max(1, now_ns // NS_PER_MS + latest_ms)
 
     def reset(self, time_ms: int, now_ns: int, term: Term = Term(0)) -> None:
         """Restarts the estimate from `time_ms` at `now_ns`. `term` is that of the leader that gave it, or 0 if unknown."""
