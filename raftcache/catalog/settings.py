@@ -18,6 +18,10 @@ DAY_MS: Final = 24 * 60 * MINUTE_MS
 YEAR_MS: Final = 365 * DAY_MS
 REPLICA_COUNTS: Final = (1, 3, 5, 7)
 """The allowed values of the setting `replicas`. An even number of voters survives no more failures than one fewer."""
+KEYSPACE_EVENTS: Final = "notify-keyspace-events"
+EVENT_FLAGS: Final = "g$lshzxetdnKEm"
+"""The flags of Redis' `notify-keyspace-events`, in the order of their bits. `A` stands for those before `n`."""
+_ALL_EVENTS: Final = EVENT_FLAGS[: EVENT_FLAGS.index("n")]
 _UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B for bytes, or use KiB, MiB, GiB or TiB"}
 
 
@@ -28,7 +32,7 @@ class _SettingFormat:
     field: str
     """The name of the field in `ClusterSettings`."""
     unit: str
-    """`switch` for on or off, `ms`, `bytes`, `%`, or empty for a plain number."""
+    """`switch` for on or off, `ms`, `bytes`, `%`, `events` for `EVENT_FLAGS`, or empty for a plain number."""
     minimum: int
     maximum: int
     description: str
@@ -43,6 +47,8 @@ class _SettingFormat:
         """Returns the value as operators write it, such as `on`, `10m` or `40%`."""
         if self.unit == "switch":
             return "on" if value else "off"
+        if self.unit == "events":
+            return event_flags_of(value).replace(_ALL_EVENTS, "A")
         if self.unit == "ms":
             return format_duration(value, unit="ms") if value else "0s"
         return format_size(value) if self.unit == "bytes" else f"{value}{self.unit}"
@@ -51,6 +57,8 @@ class _SettingFormat:
         """Parses text in the setting's unit, without checking the range. Raises: `ValueError` if it is malformed."""
         if self.unit == "switch":
             return ["off", "on"].index(text)
+        if self.unit == "events":
+            return sum({1 << EVENT_FLAGS.index(flag) for flag in text.replace("A", _ALL_EVENTS)})
         if self.unit == "ms":
             return parse_duration(text, unit="ms")
         return parse_size(text) if self.unit == "bytes" else int(text.removesuffix(self.unit))
@@ -71,6 +79,11 @@ class _SettingFormat:
                     return text == "on"
                 return number
         raise InvalidRequest(f"{name} is {self.allowed}, not {text!r}", metadata={"field": "value"})
+
+
+def event_flags_of(bits: int) -> str:
+    """Returns those of `EVENT_FLAGS` whose bits are set."""
+    return "".join([flag for at, flag in enumerate(EVENT_FLAGS) if bits >> at & 1])
 
 
 def _declare(
@@ -218,6 +231,10 @@ class ClusterSettings:
             "node's own limit applies. A copy exceeds it rather than slow the writes of clients.",
         ),
     )
+    keyspace_events: int = field(
+        default=0, metadata=_declare(KEYSPACE_EVENTS, "events", 0, (1 << len(EVENT_FLAGS)) - 1)
+    )
+    """The keyspace events that Redis clients get, as bits. Redis' CONFIG SET changes it."""
 
 
 SETTINGS: Final[dict[str, _SettingFormat]] = {

@@ -29,7 +29,7 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import ShardPhase
 
 CHANGE_OVERHEAD_BYTES: Final = 200
-"""The memory that a change takes besides its key and records: six list items, three `bytes` headers and an `int`."""
+"""The memory that a change takes besides its key and records: seven list items, three `bytes` headers and an `int`."""
 CHUNK_BYTES: Final = 64 << 10
 """The size of the chunks in which a history is stored, and dropped."""
 LARGE_STEP_BYTES: Final = 2 << 20
@@ -158,7 +158,7 @@ class WatchHistory:
         return page
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
-        """Returns whether any key in `since` was put after the revision given for it. It also returns True if the
+        """Returns whether any key in `since` was put or touched after the revision given for it. It also returns True if the
         history does not reach back far enough to tell.
         """
         after, keys = min(since.values()), set(since)
@@ -168,7 +168,11 @@ class WatchHistory:
             if chunk.revisions[-1] > after and not keys.isdisjoint(chunk.keys):
                 for change in chunk:
                     ours = change.key in keys and change.namespace == namespace
-                    if ours and change.kind is ChangeKind.PUT and change.revision > since[change.key]:
+                    if (
+                        ours
+                        and change.kind in (ChangeKind.PUT, ChangeKind.TOUCHED)
+                        and change.revision > since[change.key]
+                    ):
                         return True
         return False
 
@@ -271,8 +275,8 @@ class WatchHistories:
 
 
 def change_bytes(change: Change) -> int:
-    """Returns the size in bytes of a change: its key plus the stored records from before and after the change."""
-    return len(change.key) + len(change.old or b"") + len(change.new or b"")
+    """Returns the size in bytes of a change: its key, its note and both its records."""
+    return len(change.key) + len(change.old or b"") + len(change.new or b"") + len(change.note or b"")
 
 
 def _bytes_of(changes: ChangeList) -> int:

@@ -264,7 +264,9 @@ def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
 
 
 def _encode(changes: list[Change]) -> bytes:
-    return HISTORY_PAGE.encode([(of.kind, of.namespace, of.key, of.revision, of.old, of.new) for of in changes])
+    return HISTORY_PAGE.encode(
+        [(of.kind, of.namespace, of.key, of.revision, of.old, of.new, of.note) for of in changes]
+    )
 
 
 def _decode(data: bytes) -> list[Change] | None:

@@ -2,9 +2,10 @@
 
 Its root, which is stored with the key, is `ROOT_HEAD`, the `FieldTimes` of a hash with TTLs, and one MessagePack array:
 
-    [[event, ...], seed, state, [level, top node], ...]      one pair for each tree
+    [unused, seed, state, [level, top node], ...]      one pair for each tree
 
-A tree with `CountedTree.arrivals` has them behind its top node.
+The first field is an empty array, except in the roots from older backups. A tree with `CountedTree.arrivals` has
+them behind its top node.
 """
 
 from collections.abc import Iterator
@@ -51,8 +52,6 @@ class Collection:
         """The seed of the hash by which a `FieldMap` is ordered. It is random, so clients cannot cause collisions."""
         self.state = b""
         """Extra data that is specific to the collection's type, such as the last id of a stream."""
-        self.events: list[bytes] = []
-        """The distinct names of the keyspace events, such as `hset`, of all changes since the collection was read."""
         self.field_times: FieldTimes | None = None
         """When the fields of a hash expire, or None if none has a TTL."""
         self.stored_footprint = 0
@@ -72,7 +71,7 @@ class Collection:
         """
         pager = self.pager.fork(source)
         fork = Collection(self.value_type, self.id, pager, [tree.fork(pager) for tree in self.trees])
-        fork.seed, fork.state, fork.events = self.seed, self.state, self.events.copy()
+        fork.seed, fork.state = self.seed, self.state
         fork.stored_footprint, fork.field_times = self.stored_footprint, self.field_times
         return fork
 
@@ -101,7 +100,7 @@ class Collection:
 
     def encode_root(self) -> EncodedCollection:
         """Returns the root. `encode_pages` must have run to its end."""
-        fields: list[Any] = [self.events, self.seed, self.state]
+        fields: list[Any] = [(), self.seed, self.state]
         footprints: list[int] = []
         for tree in self.trees:
             top, tree_footprint = tree.encode_top()
@@ -150,9 +149,3 @@ def fields_of_root(root: bytes) -> list[Any]:
 def length_of_root(root: bytes) -> int:
     """Returns the number of elements of the collection with this encoded root. It reads no page."""
     return decode_collection(root, PageSource(), 0).length()
-
-
-def events_of_root(root: bytes) -> list[bytes]:
-    """Returns the names of the keyspace events, such as `hset`, of the write that stored `root`."""
-    events: list[bytes] = fields_of_root(root)[0]
-    return events

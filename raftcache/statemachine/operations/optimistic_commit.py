@@ -95,6 +95,8 @@ class OptimisticCommit(Operation):
     """The number of `CommitPart`s with this `commit_id` that precede the commit. All of `seen` must precede all `pages`
     and `changes`, so that a conflict is never taken for invalid splices.
     """
+    notes: list[bytes] = field(default_factory=list)
+    """The `Change.note` for each of the first `changes`. A `Delete` of an absent key with a note is reported too."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         """All keys must lie in `slot`, and each may be changed only once and without conditions. No two replies may
@@ -151,12 +153,15 @@ class OptimisticCommit(Operation):
         for at in range(0, len(self.pages), records_max):
             yield OptimisticCommit(slot, [], [], [], namespace, b"", self.pages[at : at + records_max])
         for at in range(0, len(self.changes), records_max):
-            yield OptimisticCommit(slot, [], self.changes[at : at + records_max], [], namespace)
+            changes, notes = self.changes[at : at + records_max], self.notes[at : at + records_max]
+            yield OptimisticCommit(slot, [], changes, [], namespace, notes=notes)
 
     def request_bytes(self) -> int:
         size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
         for change in self.changes:
             size += change.request_bytes()
+        for note in self.notes:
+            size += len(note)
         for _, _, splices in self.pages:
             size += PAGE_OVERHEAD_BYTES + len(splices)
         for _, reply in self.replies:
@@ -187,8 +192,10 @@ class OptimisticCommit(Operation):
                 return CommitResult(state.revision, False)
         for collection, number, splices in self.pages:
             state.splice_page(self._page_key(collection, number), splices)
-        for change in self.changes:
+        for at, change in enumerate(self.changes):
             change.evaluate(state)
+            if at < len(self.notes):
+                state.annotate(change.key, self.notes[at])
         return CommitResult(state.revision)
 
 
@@ -213,7 +220,7 @@ class CommitPart(Operation):
     """An id that no collection and no other commit has."""
     number: U32
     data: bytes
-    """An encoded `OptimisticCommit`, of which `seen`, `key_set`, `pages` and `changes` count."""
+    """An encoded `OptimisticCommit`, of which `seen`, `key_set`, `pages`, `changes` and `notes` count."""
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         if not 0 <= self.slot < SLOT_COUNT:

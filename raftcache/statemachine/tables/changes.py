@@ -34,6 +34,11 @@ Only deleting the keys of an ended lease, which may hold 256 MiB, can reach this
 work limit.
 """
 
+INCREMENTED: Final = b"i"
+APPENDED: Final = b"a"
+TTL_KEPT: Final = b"k"
+"""The notes of an `Increment`, an `Append`, and a `Put` that keeps its key's TTL."""
+
 
 class ChangeKind(IntEnum):
     """What happened to a key."""
@@ -46,7 +51,9 @@ class ChangeKind(IntEnum):
     TTL_CHANGED = 5
     """A sliding TTL or a lease was renewed. This takes no new revision, so the change carries the shard's latest one."""
     TOUCHED = 6
-    """A client set or removed the key's TTL. The shard's revision advances, but the key's own revisions do not."""
+    """A client set or removed the key's TTL, or one commit created and deleted the key, which then has no record. The
+    shard's revision advances, but the key's own revisions do not.
+    """
 
 
 @dataclass(slots=True)
@@ -60,6 +67,10 @@ class Change:
     old: bytes | None
     new: bytes | None
     """The key's encoded record after the change, or None if the key is gone. `old` is the record before it."""
+    note: bytes | None = None
+    """How the change came about, where the records do not show it: `INCREMENTED`, `APPENDED`, `TTL_KEPT`, or an item of
+    `OptimisticCommit.notes`. Notes are not part of the state.
+    """
 
     def before(self) -> KeyEntry | None:
         """Returns the key as it was before the change, or None if it was absent."""
@@ -87,8 +98,9 @@ class ChangeList:
         self.revisions: list[Revision] = []
         self.olds: list[bytes | None] = []
         self.news: list[bytes | None] = []
+        self.notes: list[bytes | None] = []
         self.data_bytes = 0
-        """The total bytes of the keys and records in this list."""
+        """The total bytes of the keys, records and notes in this list."""
         self.lacks_records = False
         """Whether some replaced records were left out of `olds` because the list exceeded `DATA_BYTES_MAX`."""
 
@@ -104,7 +116,13 @@ class ChangeList:
         self.revisions.append(revision)
         self.olds.append(old)
         self.news.append(new)
+        self.notes.append(None)
         self.data_bytes += len(key) + (0 if old is None else len(old)) + (0 if new is None else len(new))
+
+    def annotate(self, note: bytes) -> None:
+        """Gives the last change a note."""
+        self.notes[-1] = note
+        self.data_bytes += len(note)
 
     def extend(self, later: "ChangeList") -> None:
         """Appends all changes of the list `later`."""
@@ -114,6 +132,7 @@ class ChangeList:
         self.revisions.extend(later.revisions)
         self.olds.extend(later.olds)
         self.news.extend(later.news)
+        self.notes.extend(later.notes)
         self.data_bytes += later.data_bytes
 
     def __len__(self) -> int:
@@ -121,7 +140,13 @@ class ChangeList:
 
     def __getitem__(self, at: int) -> Change:
         return Change(
-            self.kinds[at], self.namespaces[at], self.keys[at], self.revisions[at], self.olds[at], self.news[at]
+            self.kinds[at],
+            self.namespaces[at],
+            self.keys[at],
+            self.revisions[at],
+            self.olds[at],
+            self.news[at],
+            self.notes[at],
         )
 
     def __iter__(self) -> Iterator[Change]:

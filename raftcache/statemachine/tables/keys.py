@@ -190,6 +190,8 @@ class KeyTable:
         """
         self.changes: ChangeList | None = None
         """The changes made by the current step of apply, or None if there are no subscribers."""
+        self.notes: dict[bytes, bytes] | None = None
+        """The `Change.note` for each key that is being written, or None."""
         self.work_bytes = 0
         """A running total of work: the bytes of all records read or written, plus `RECORD_WORK_BYTES` for each.
 
@@ -768,6 +770,14 @@ class KeyTable:
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
         if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
             self.changes.add(kind, namespace, key, self.revision, old, new)
+            if self.notes is not None and key in self.notes:
+                self.changes.annotate(self.notes[key])
+
+    def report_transient(self, key: bytes, namespace: int, note: bytes) -> None:
+        """Tells subscribers that the current command has created and deleted `key`."""
+        if self.changes is not None:
+            self.changes.add(ChangeKind.TOUCHED, namespace, key, self.revision, None, None)
+            self.changes.annotate(note)
 
     def _count_removal(self, kind: ChangeKind, namespace: int) -> None:
         if (stats := self.namespaces.stats.get(namespace)) is not None:

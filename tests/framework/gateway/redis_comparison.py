@@ -1,9 +1,12 @@
-"""Sends the same commands to a real Redis and to raftcache, and compares the bytes of the replies."""
+"""Sends the same commands to a real Redis and to raftcache, and compares the bytes of the replies and the side effects."""
 
 import random
 import socket
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
 
+import hiredis
 import pytest
 
 from raftcache.config.settings import LimitsSection
@@ -71,17 +74,94 @@ class Comparison:
     ) -> None:
         """Compares `groups` random pipelines and transactions, in RESP2 for an even `seed` and otherwise in RESP3, and then
         checks the stored pages. A word of a form that is in `choices` is replaced by one of its values, whose spaces
-        separate arguments.
+        separate arguments. After each group it also compares the `SideEffects`.
         """
         draw = random.Random(seed)
         self.replies(f"HELLO {2 + seed % 2}")
-        for _ in range(groups):
-            commands = [
-                [part.encode() for word in form.split() for part in draw.choice(choices.get(word, [word])).split(" ")]
-                for form in draw.choices(forms, k=draw.choice([1, 1, 10, 20]))
-            ]
-            self.check_in_any_order(commands, multi=draw.random() < 0.3)
+        with closing(SideEffects(self, self._redis.getpeername())) as effects:
+            for _ in range(groups):
+                commands = [
+                    [
+                        part.encode()
+                        for word in form.split()
+                        for part in draw.choice(choices.get(word, [word])).split(" ")
+                    ]
+                    for form in draw.choices(forms, k=draw.choice([1, 1, 10, 20]))
+                ]
+                self.check_in_any_order(commands, multi=draw.random() < 0.3)
+                effects.check(commands)
         check_pages_of(self.wire.servers)
+
+
+class SideEffects:
+    """Compares keyspace events, invalidations and expiry times, through a further client of each server.
+
+    The event `expired` is left out, because its time varies. raftcache may send more invalidations than Redis.
+    """
+
+    def __init__(self, comparison: Comparison, address: tuple[str, int]) -> None:
+        self._comparison = comparison
+        self._servers = comparison.wire.servers
+        self._redis, self._reader = socket.create_connection(address), hiredis.Reader()
+        self._wire = self._servers.connect(self._servers.nodes[1])
+        self._begun_ns = self._both_clocks_ns()
+        setup = "HELLO 3", "CONFIG SET notify-keyspace-events KAn", "PSUBSCRIBE *", "CLIENT TRACKING ON BCAST"
+        self._from_redis(*setup)
+        self._wire.pipeline(*setup)
+
+    def close(self) -> None:
+        self._redis.close()
+        self._wire.close()
+
+    def check(self, commands: object) -> None:
+        """Asserts that the commands since the last check had the same side effects."""
+        pushes = self._from_redis() + self._from_redis()  # Redis sends invalidations behind its replies.
+        events, changed = self._events_in(pushes), _invalidated_in(pushes)
+        changed -= {each[2].partition(b":")[2] for each in pushes if each[-1] == b"expired"}
+        ours = self._wire.unread
+        with suppress(AssertionError):  # The assertions below say what is missing.
+            self._servers.until(lambda: len(self._events_in(ours)) >= len(events) and changed <= _invalidated_in(ours))
+        assert events == self._events_in(ours), commands
+        assert set() == changed - _invalidated_in(ours), commands
+        keys = sorted(changed | _invalidated_in(ours))
+        ours.clear()
+        if keys:
+            self._check_expiry_times(keys, commands)
+
+    def _events_in(self, pushes: list) -> list[tuple[bytes, bytes]]:
+        events = [(each[2], each[3]) for each in pushes if each[0] == b"pmessage" and each[3] != b"expired"]
+        is_ordered = self._servers.settings.database_kind == "pinned" and self._servers.limits.step_records > 100
+        return events if is_ordered else sorted(events, key=lambda event: event[0])
+
+    def _check_expiry_times(self, keys: list[bytes], commands: object) -> None:
+        """A Unix time must come back exactly. A duration may differ by the time that has passed on both clocks."""
+        asked = [[name, key] for key in keys for name in (b"PEXPIRETIME", b"PTTL")]
+        theirs, ours = (
+            [int(each[1:]) for each in parse_replies(data)[:-1]] for data in self._comparison.replies(*asked)
+        )
+        passed_ms = (self._both_clocks_ns() - self._begun_ns) // 10**6 + 2
+        for at, key in enumerate(keys):
+            expected, actual = theirs[2 * at : 2 * at + 2], ours[2 * at : 2 * at + 2]
+            is_near = min(expected + actual) > 0 and abs(expected[1] - actual[1]) <= passed_ms
+            assert expected[0] == actual[0] or is_near, (key, expected, actual, commands)
+
+    def _both_clocks_ns(self) -> int:
+        return time.monotonic_ns() + self._servers.nodes[1].clock.monotonic_ns()
+
+    def _from_redis(self, *commands: Words) -> list:
+        """Sends the commands to Redis, and returns all that it has sent since the last call."""
+        self._redis.sendall(packed(*commands, "ECHO the-end"))
+        received = []
+        while (reply := self._reader.gets()) != b"the-end":
+            if reply is False:
+                self._reader.feed(self._redis.recv(1 << 16) or pytest.fail("Redis has gone"))
+            else:
+                received.append(reply)
+        return received
+
+
+def _invalidated_in(pushes: list) -> set[bytes]:
+    return {key for each in pushes if each[0] == b"invalidate" for key in each[1] or []}
 
 
 def check_pages_of(servers: RedisServers) -> int:

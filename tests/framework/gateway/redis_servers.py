@@ -75,6 +75,11 @@ class Wire:
         taken, self._replies = self._replies[:count], self._replies[count:]
         return taken
 
+    @property
+    def unread(self) -> list[object]:
+        """The replies and pushes that have arrived, and that `replies` has not returned."""
+        return self._replies
+
     def pipeline(self, *commands: Words) -> list[object]:
         self.send(*commands)
         return self.replies(len(commands))

@@ -73,6 +73,7 @@ def test_keyspace_events_are_filtered_by_key_and_database(servers: SecuredServer
     """A right that is lost ends the events of its keys at once."""
     wire = servers.signed_in("bob", prefix_role(b"m:", namespace="redis-0"), prefix_role(b"b:"))
     root = servers.signed_in("root")
+    root.call("CONFIG SET notify-keyspace-events AKE")
     wire.call("PSUBSCRIBE __key*")
     root.pipeline("SELECT 1", "SET m:{t}other 1", "SELECT 0", "SET o:{t}a 1", "SET m:{t}a 1")
     expected = [[b"__keyspace@0__:m:{t}a", b"set"], [b"__keyevent@0__:set", b"m:{t}a"]]

@@ -32,6 +32,7 @@ def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(servers: Re
     """The subscriber is disconnected, so that it goes to a node that has events for it."""
     member, extra = servers.nodes
     subscriber, writer = servers.connect(extra), servers.connect(member)
+    writer.call("CONFIG SET notify-keyspace-events AKE")
     subscriber.call("PSUBSCRIBE __key*")
     writer.call("SET before v")
     subscriber.replies(2)

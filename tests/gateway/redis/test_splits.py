@@ -62,6 +62,7 @@ class Workloads:
             return self.repeat(step)
 
     def subscriptions(self) -> int:
+        self.client.config_set("notify-keyspace-events", "KA")
         with self.client.pubsub() as subscriber:
             channels = [f"{tag}{self.name}:news" for tag in TAGS]
             channels += [f"__keyspace@0__:{tag}{self.name}:watched" for tag in TAGS]

@@ -183,7 +183,7 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
         else:
             number = reduce(_BINARY_OPERATORS[operation], numbers)
         result.write(lo, number.to_bytes(length, "little"))
-    result.save(target)
+    result.save(target, b"set")
     return size
 
 
@@ -272,7 +272,7 @@ def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | 
             _flip_bits(string, each.offset, each.width, mask)
             is_changed = True
     if is_changed:
-        string.save(key)
+        string.save(key, b"setbit")
     return results
 
 

@@ -180,7 +180,7 @@ def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
         _raise_register(dense, index, (rest & -rest).bit_length() or _RANK_MAX)
     if dense == old and view.find(key) is not None:
         return 0
-    view.put(key, _HEADER + dense)
+    view.put(key, _HEADER + dense, event=b"pfadd")
     return 1
 
 
@@ -193,7 +193,7 @@ def _pfcount(view: SlotView, keys: list[bytes]) -> object:
 
 def _pfmerge(view: SlotView, keys: list[bytes]) -> object:
     """Runs PFMERGE, which stores the union of all its HyperLogLogs in the first."""
-    view.put(keys[0], _HEADER + _union(view, keys, counted=True))
+    view.put(keys[0], _HEADER + _union(view, keys, counted=True), event=b"pfadd")
     return "OK"
 
 

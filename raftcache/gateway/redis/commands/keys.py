@@ -1,6 +1,6 @@
 """The commands on keys regardless of their values: DEL, EXISTS, EXPIRE, TTL, RENAME, COPY and their relatives.
 
-Caveat: expiry is stored in shard time, so PEXPIRETIME may differ by some milliseconds from what PEXPIREAT was given.
+Caveat: expiry is stored in shard time, so PEXPIRETIME shifts when the leader changes or the clocks drift.
 """
 
 from typing import Final
@@ -19,7 +19,7 @@ from raftcache.gateway.redis.commands.collections.unordered import are_integers,
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand
 from raftcache.gateway.redis.execution.pausing import paced
-from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
+from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_at
 from raftcache.gateway.redis.execution.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.gateway.redis.protocol.replies import OTHER_DATABASE_HINT, SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.gateway.redis.state.databases import namespace_of_database
@@ -119,11 +119,11 @@ def _rename(view: SlotView, key: bytes, destination: bytes) -> object:
     if item is None:
         raise CommandError("ERR no such key")
     if key != destination:
+        view.delete(key, b"rename_from")
         if item.collection is None:
-            view.put(destination, item.value, _remaining_expiry(item))
+            view.put(destination, item.value, _same_expiry(view, item), b"rename_to")
         else:
-            view.save(destination, item.collection, b"rename_to", _remaining_expiry(item))
-        view.delete(key)
+            view.save(destination, item.collection, b"rename_to", _same_expiry(view, item))
     return "OK"
 
 
@@ -167,17 +167,17 @@ def _copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentReade
     if item is None or (not replaces and view.find(destination) is not None):
         return 0
     if item.collection is None:
-        view.put(destination, item.value, _remaining_expiry(item))
+        view.put(destination, item.value, _same_expiry(view, item), b"copy_to")
         return 1
     copy = view.new_collection(item.value_type)
     item.collection.copy_to(copy)
-    view.save(destination, copy, b"copy_to", _remaining_expiry(item))
+    view.save(destination, copy, b"copy_to", _same_expiry(view, item))
     return 1
 
 
-def _remaining_expiry(item: ViewEntry) -> KeyExpiry:
+def _same_expiry(view: SlotView, item: ViewEntry) -> KeyExpiry:
     """Returns the expiry with which the destination of a RENAME or COPY lives as long as its source `item` would."""
-    return expiry_in(item.expiry.left_ms) if item.expiry.left_ms else NO_EXPIRY
+    return expiry_at(view.now_ms + item.expiry.left_ms, now_ms=view.now_ms) if item.expiry.left_ms else NO_EXPIRY
 
 
 def _memory_usage(view: SlotView, key: bytes, options: ArgumentReader) -> object:

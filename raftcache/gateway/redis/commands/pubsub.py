@@ -18,7 +18,7 @@ from raftcache.gateway.redis.execution.syntax import KEY, KEYS, NO_ARGUMENTS, ST
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
-from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED, encode_push
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED, encode_push, may_match_events
 
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of pattern matching. The name of a keyspace
@@ -61,7 +61,7 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     def subscribe(done: Callable[[object], None]) -> None:
         client.services.pubsub.nodes.acquire_lease(partial(leased, done))
 
-    if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
+    if not any(may_match_events(kind, name) for name in names):
         return DeferredReply(subscribe)
 
     def entered(done: Callable[[object], None], reply: object) -> None:

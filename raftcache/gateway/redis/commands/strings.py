@@ -84,12 +84,12 @@ class StringParts:
         else:
             self._bitmap.write(offset, data)
 
-    def save(self, key: bytes) -> None:
+    def save(self, key: bytes, event: bytes) -> None:
         """Makes `key` hold the string. It gets the TTL of the entry that was read, or else the default one."""
         if self._bitmap is None:
-            self._view.put(key, self._plain, self._expiry)
+            self._view.put(key, self._plain, self._expiry, event)
         else:
-            self._view.save(key, self._bitmap.collection, b"set", self._expiry)
+            self._view.save(key, self._bitmap.collection, event, self._expiry)
 
 
 def _get(view: SlotView, key: bytes) -> object:
@@ -237,7 +237,7 @@ def _incr(view: SlotView, key: bytes, delta: int) -> object:
     number = delta + (0 if value is None else parse_integer(value))
     if not INTEGER_MIN <= number <= INTEGER_MAX:
         raise CommandError("ERR increment or decrement would overflow")
-    view.put(key, b"%d" % number)
+    view.put(key, b"%d" % number, event=b"incrby")
     return number
 
 
@@ -253,7 +253,7 @@ def _incrbyfloat(view: SlotView, key: bytes, delta: bytes) -> object:
     """Runs INCRBYFLOAT, and returns the sum as text. Raises: `CommandError` unless both numbers are finite."""
     value = view.value(key)
     total = add_decimals(parse_decimal(b"0" if value is None else value), parse_decimal(delta))
-    view.put(key, total)
+    view.put(key, total, event=b"incrbyfloat")
     return total
 
 
@@ -264,10 +264,10 @@ def _append(view: SlotView, key: bytes, suffix: bytes) -> object:
     length = string.length() + len(suffix)
     if item is None or item.collection is None:
         # As on the fast path, a plain value stays one.
-        view.put(key, string.read(0, length) + suffix)
+        view.put(key, string.read(0, length) + suffix, event=b"append")
     else:
         string.write(string.length(), suffix)
-        string.save(key)
+        string.save(key, b"append")
     return length
 
 
@@ -290,7 +290,7 @@ def _setrange(view: SlotView, key: bytes, offset: int, part: bytes) -> object:
     string = StringParts(view, view.get(key))
     if part:
         string.write(offset, part)
-        string.save(key)
+        string.save(key, b"setrange")
     return string.length()
 
 

@@ -16,7 +16,7 @@ Rules of this file:
   a command that is no longer allowed gets NOPERM, and the others run.
 
 Caveat: WATCH misses a TTL that was changed and changed back, and an absent key whose creation and deletion are both
-concurrent with the EXEC, or take effect together, as in one script or pipeline.
+concurrent with the EXEC.
 """
 
 from collections import deque

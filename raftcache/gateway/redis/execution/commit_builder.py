@@ -63,14 +63,16 @@ class CommitBuilder:
                     self._commit.pages.append(page)
                     if not self._records % PAGES_AT_ONCE:
                         yield None
-            change = self._change_of(key, item, only_expires=not replies)
-            if self._needs_part(change.request_bytes()):
+            change, note = self._change_of(key, item, only_expires=not replies), bytes(view.events.get(key, b""))
+            if self._needs_part(change.request_bytes() + len(note)):
                 yield self._take_part()
             self._commit.changes.append(change)
+            self._commit.notes.append(note)
         for key in view.keys_to_renew():
             if self._needs_part(REQUEST_OVERHEAD_BYTES + len(key)):
                 yield self._take_part()
             self._commit.changes.append(Touch(key, 0, TtlKind.KEEP, namespace=view.namespace))
+            self._commit.notes.append(b"")
         reply_bytes = 0
         for _, reply in replies:
             reply_bytes += KEY_OVERHEAD_BYTES + len(reply)
@@ -130,6 +132,7 @@ class CommitBuilder:
                 commit.pages,
                 commit.commit_id,
                 commit.part_count,
+                commit.notes,
             )
         commit.replies = replies
         commit.check(self._limits)

@@ -510,9 +510,6 @@ class CallExecutor:
             if run.has_next_command() and self._budget.spent():
                 self._make_due(batch)
                 return False
-        if view.undoes_creation():
-            batch.postpone_unfinished()
-            return True
         if call.waiter:
             self._waiters.on_attempt(call)
         if view.filled_keys:

@@ -12,6 +12,7 @@ Rules of this file:
 - The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
   `RaftCacheError` beyond a limit.
 - A call works on its own fork of each collection, which shares the unchanged nodes of its trees with the batch.
+- Each method that changes a key records its keyspace events, which are committed with the change.
 - Time stands still for the whole batch, as in a Redis script.
 """
 
@@ -26,6 +27,7 @@ from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import Lookahead
+from raftcache.gateway.redis.protocol.keyspace_events import encode_event
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
@@ -45,6 +47,9 @@ PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
 REMOVED_FIELDS_MAX: Final = 8
 """How many expired fields a client's write removes from a hash. So few need no pause."""
+EVENTS_COUNTED_AT_ONCE: Final = 1024
+EVENT_BYTES: Final = 16
+"""The memory of a keyspace event in a call, its batch and its commit."""
 
 
 @dataclass(slots=True)
@@ -124,6 +129,9 @@ class BatchView:
         """The new state of each key that a call has changed; None stands for a deleted key."""
         self.written: dict[bytes, int] = {}
         """The changed keys that got a new value, and not just a new TTL, with their sizes."""
+        self.events: dict[bytes, bytearray] = {}
+        """The encoded keyspace events of the changed keys."""
+        self.event_count = 0
         self.key_set = b""
         """Makes the commit fail if the keys that a call has listed or counted have changed; b"" if there was no such
         call.
@@ -222,6 +230,8 @@ class SlotView:
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
         """The changed keys that got a new value and not just a new TTL, each with the bytes counted for it."""
+        self._events: dict[bytes, bytearray] = {}
+        self._event_count = 0
         self._created: list[bytes] = []
         """The keys whose first change was a write, in order. They include all that the commands have created."""
         self._key_count: int | None = None
@@ -481,8 +491,9 @@ class SlotView:
         return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
 
     def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
-        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream or a bitmap. `event` is
-        the name of the keyspace event, such as `hset`. A change without one wakes no blocked client. No other key may hold the collection when the command ends.
+        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream or a bitmap.
+        `event` is as for `notify`. A change without one wakes no blocked client. No other key may hold the collection
+        when the command ends.
 
         Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
         default TTL.
@@ -491,20 +502,21 @@ class SlotView:
         if collection.field_times is not None:
             update_field_times(collection)
         if not collection.length() and collection.value_type not in (ValueType.STREAM, ValueType.BITMAP):
+            if item is not None and item.collection is collection:
+                self.notify(key, event)
             self.delete(key)
             return
         if expiry is None:
             expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
         # An overwrite fills the log as an insertion does, and must leave a full disk's reserve to the deletes.
         self._has_added = self._has_added or self.may_add
-        if event and event not in collection.events:
-            collection.events.append(event)
         if event:
             self.filled_keys.append(key)
-        self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection))
+        self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection), event)
 
-    def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
-        """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
+    def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None, event: bytes = b"set") -> None:
+        """Sets the key's value in this view. Without `expiry`, the key keeps its TTL. `event` is as for `notify`, and
+        `expire` follows a `set` with a new TTL.
 
         Raises: `InvalidRequest` for a key or value that cannot be stored; `BatchTooLarge` or `Overloaded` beyond a
         limit.
@@ -512,8 +524,25 @@ class SlotView:
         check_value(value, self.limits)
         if expiry is None:
             item = self.find(key)
-            expiry = DEFAULT_EXPIRY if item is None else item.expiry
-        self._write(key, ViewEntry(value, self._resolved(expiry)))
+            self._write(key, ViewEntry(value, self._resolved(DEFAULT_EXPIRY) if item is None else item.expiry), event)
+            return
+        expiry = self._resolved(expiry)
+        if expiry.left_ms and event == b"set":
+            self.notify(key, event)
+            event = b"expire"
+        self._write(key, ViewEntry(value, expiry), event)
+
+    def notify(self, key: bytes, event: bytes) -> None:
+        """Records a keyspace event, such as `hset`, for a key that the command changes. b"" stands for no event."""
+        if not event:
+            return
+        events = self._events.get(key)
+        if events is None:
+            events = self._events[key] = bytearray()
+        events.extend(encode_event(self._batch.event_count + self._event_count, event))
+        self._event_count += 1
+        if not self._event_count % EVENTS_COUNTED_AT_ONCE:
+            self.meter.count_write(EVENTS_COUNTED_AT_ONCE * EVENT_BYTES, replaced=0)
 
     def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
         """Returns `expiry`, with `DEFAULT_EXPIRY` replaced by the namespace's default TTL if it has one."""
@@ -521,7 +550,7 @@ class SlotView:
             return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         return expiry
 
-    def _write(self, key: bytes, item: ViewEntry) -> None:
+    def _write(self, key: bytes, item: ViewEntry, event: bytes) -> None:
         """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest`."""
         check_key(key, self.limits)
         size = KEY_BYTES + len(key) + len(item.value)
@@ -530,6 +559,9 @@ class SlotView:
         if key not in self._changed:
             self._created.append(key)
         self._change(key, None if item.expiry.left_ms < 0 else item)
+        self.notify(key, event)
+        if item.expiry.left_ms < 0:
+            self.notify(key, b"expired")
 
     def _change(self, key: bytes, item: ViewEntry | None) -> None:
         if self._key_count is not None:
@@ -540,16 +572,18 @@ class SlotView:
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
         item = self.find(key)
-        if item is not None:
+        if item is not None and (expiry.left_ms or item.expiry.left_ms):
             changed = ViewEntry(item.value, expiry, item.value_type, item.collection, item.lacks_content)
             self._change(key, None if expiry.left_ms < 0 else changed)
+            self.notify(key, b"del" if expiry.left_ms < 0 else b"expire" if expiry.left_ms else b"persist")
 
-    def delete(self, key: bytes) -> bool:
-        """Deletes the key in this view, and returns whether it existed."""
+    def delete(self, key: bytes, event: bytes = b"del") -> bool:
+        """Deletes the key in this view, and returns whether it existed. Only then does it record `event`."""
         if self.find(key) is None:
             return False
         self.meter.count_write(0, replaced=self._written.pop(key, 0))
         self._change(key, None)
+        self.notify(key, event)
         return True
 
     def publish(self, message: bytes) -> None:
@@ -565,24 +599,18 @@ class SlotView:
         if self.call.stamp is None:
             self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]
 
-    def undoes_creation(self) -> bool:
-        """Returns whether the commands delete a key that an earlier call of the batch has created.
-
-        Such a call must wait for the next batch. In one commit the two changes would cancel out, and a WATCH of the
-        absent key would miss them.
-        """
-        earlier = self._batch.changed
-        if earlier:
-            for key, item in self._changed.items():
-                if item is None and earlier.get(key) is not None and self._stored_entry(key) is None:
-                    return True
-        return False
-
     def merge(self) -> None:
         """Adds the call's reads and writes to its batch, for the later calls and the commit."""
         batch = self._batch
         batch.grows, batch.promised_keys = batch.grows or self._has_added, self.promised_keys
         batch.ttl_ms = min(batch.ttl_ms or self.ttl_ms, self.ttl_ms or batch.ttl_ms)
+        batch.event_count += self._event_count
+        if batch.events:
+            for key, events in self._events.items():
+                if batch.events.setdefault(key, events) is not events:
+                    batch.events[key].extend(events)
+        else:
+            batch.events = self._events
         if batch.stored or batch.changed:
             batch.stored.update(self._stored)
             batch.changed.update(self._changed)

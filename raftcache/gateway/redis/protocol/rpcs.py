@@ -36,8 +36,10 @@ BROADCAST_TIMEOUT_MS: Final = 2000
 SET_SLOW_LOG: Final = Rpc(131, tuple[str, int], None, timeout_ms=BROADCAST_TIMEOUT_MS)
 """Changes one setting of the slow log. The request is `(name, value)`."""
 
-SET_EVENT_FLAGS: Final = Rpc(132, str, None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
-"""Sets `notify-keyspace-events`."""
+ADOPT_EVENT_FLAGS: Final = Rpc(132, tuple[int, int], None, timeout_ms=BROADCAST_TIMEOUT_MS)
+"""Carries `(epoch, ClusterSettings.keyspace_events)` ahead of the cluster metadata. The receiver responds once its
+subscribers are sure to get the events of later writes.
+"""
 
 LOAD_SCRIPT: Final = Rpc(133, tuple[int, bytes], None, timeout_ms=BROADCAST_TIMEOUT_MS, request_bytes_max=None)
 """Caches a script for one user. The request is `(user id, script)`."""

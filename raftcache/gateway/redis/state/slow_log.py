@@ -82,9 +82,9 @@ class SlowLog:
         """Returns the settings of the slow log as CONFIG GET shows them."""
         return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries_max)}
 
-    def set_on_all_nodes(self, name: str, value: int, done: Callable[[], None]) -> None:
-        """Changes a setting on all running nodes, and then calls `done`. Raises: `Unavailable` outside a cluster."""
-        self._changes.send((name, value), lambda _: done())
+    def set_on_all_nodes(self, name: str, value: int, done: Callable[[object], None]) -> None:
+        """Changes a setting on all running nodes. `done` then gets OK. Raises: `Unavailable` outside a cluster."""
+        self._changes.send((name, value), lambda _: done("OK"))
 
     def _set(self, name: str, value: int) -> None:
         """Sets the slow log's setting `name`, a key of `SETTING_RANGES`, to `value` on this node."""

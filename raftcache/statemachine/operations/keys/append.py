@@ -13,6 +13,7 @@ from raftcache.statemachine.model.results import AppendResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.tables.changes import APPENDED
 from raftcache.statemachine.tables.write_set import WriteSet
 
 
@@ -53,4 +54,5 @@ class Append(TimedWrite):
                 f"{self.value_bytes_max}: go on under another key. Nothing was changed"
             )
         state.put(self.key, value, self.lifetime_if_new(state, entry))
+        state.annotate(self.key, APPENDED)
         return AppendResult(state.revision, len(value))

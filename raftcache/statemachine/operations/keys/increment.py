@@ -12,6 +12,7 @@ from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, OutOfBoundsResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
+from raftcache.statemachine.tables.changes import INCREMENTED
 from raftcache.statemachine.tables.write_set import WriteSet
 
 INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
@@ -67,6 +68,7 @@ class Increment(TimedWrite):
         if (self.delta > 0 and number > self.maximum) or (self.delta < 0 and number < self.minimum):
             return OutOfBoundsResult(state.revision, entry)
         state.put(self.key, b"%d" % number, self.lifetime_if_new(state, entry))
+        state.annotate(self.key, INCREMENTED)
         return IncrementResult(state.revision, number)
 
 

@@ -23,6 +23,7 @@ from raftcache.statemachine.operations.conditions import (
     conditions_bytes,
 )
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.tables.changes import TTL_KEPT
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -87,6 +88,8 @@ class Put(ConditionalWrite):
             return WriteResult(state.revision, False, None, entry)
         state.require_lease(self.lease, self.requester)
         state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
+        if self.ttl_kind is TtlKind.KEEP:
+            state.annotate(self.key, TTL_KEPT)
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
 

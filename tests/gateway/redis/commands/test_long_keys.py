@@ -22,12 +22,12 @@ def test_long_keys_work_in_all_kinds_of_commands() -> None:
     listener.call([b"SUBSCRIBE", channel])
     assert b"OK" == wire.call([b"SET", ONE, b"1"])
     assert [2, b"OK"] == wire.pipeline("MULTI", [b"INCR", ONE], [b"RENAME", ONE, TWO], "EXEC")[-1]
-    assert [[b"message", channel, b"set"]] == listener.replies(1)
+    assert [[b"message", channel, b"rename_to"]] == listener.replies(1)
     assert [None, b"2"] * 10 == wire.call([b"MGET", *[ONE, TWO] * 10])
     assert [[TWO], [], TWO] == wire.pipeline([b"KEYS", HEAD + b"*"], [b"KEYS", ONE], "RANDOMKEY")
     assert [b"0", [TWO]] == wire.call("SCAN 0 COUNT 100 MATCH *" + "x" * 500 + "?")
     assert 1 == wire.call([b"PEXPIRE", TWO, b"1"])
-    assert [[b"message", channel, b"expired"]] == listener.replies(1)
+    assert [[b"message", channel, b"expire"], [b"message", channel, b"expired"]] == listener.replies(2)
 
     many = [b"%d" % number + HEAD[3:30_000] for number in range(30)] + [HEAD + b"%c" % end for end in range(10)]
     assert b"OK" == wire.call([b"MSET", *[word for key in many for word in (key, b"v")]])

@@ -76,8 +76,10 @@ def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grant
 def test_a_cut_off_node_disconnects_a_new_subscriber_without_a_reply(command: str) -> None:
     """After an error reply, RQ and ioredis would run on without their subscriptions."""
     servers = RedisServers()
-    servers.nodes.isolate(servers.nodes[1])
     wire = servers.connect(servers.nodes[1])
+    wire.call("CONFIG SET notify-keyspace-events AKE")
+    servers.nodes.isolate(servers.nodes[1])
+    wire.received.clear()
     wire.send(command, "PING")
     servers.until(lambda: wire.closed or bool(wire.received))
     assert (True, b"") == (wire.closed, wire.received)
@@ -255,13 +257,14 @@ def test_keyspace_events_name_database_and_cause() -> None:
     """Events also come from a database that is created or flushed later, and the watcher ends with the last subscription."""
     servers = RedisServers()
     subscriber, wire = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[2])
+    wire.call("CONFIG SET notify-keyspace-events AKE")
     subscriber.call("PSUBSCRIBE __key*")
     wire.call("SET k v")
     assert [[b"__keyspace@0__:k", b"set"], [b"__keyevent@0__:set", b"k"]] == [m[2:] for m in subscriber.replies(2)]
     wire.pipeline("CONFIG SET notify-keyspace-events Egx", "SELECT 3", "SET a v", "DEL a")
     assert [b"__keyevent@3__:del", b"a"] == subscriber.replies(1)[0][2:]
     wire.pipeline("SET flushed v", "FLUSHDB", "SET b v PX 300")
-    assert [b"__keyevent@3__:expired", b"b"] == subscriber.replies(1)[0][2:]
+    assert [b"__keyevent@3__:expire", b"__keyevent@3__:expired"] == [message[2] for message in subscriber.replies(2)]
     subscriber.call("RESET")
     servers.until(lambda: not servers.nodes[1].engine.watches.watchers)
 
@@ -271,6 +274,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     servers = RedisServers()
     node = servers.nodes.lead()
     subscriber, wire, watches = servers.connect(node), servers.connect(), node.engine.watches
+    wire.call("CONFIG SET notify-keyspace-events AKE")
     subscriber.call("PSUBSCRIBE __keyevent@*")
     (watcher,) = watches.watchers
     wire.call("SET a v")
@@ -298,14 +302,3 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
     assert [1, 2] == [reply[2] for reply in wire.replies(2)]
     assert 2 == wire.connection.client.services.pubsub.keyspace_subscriptions
-
-
-def test_the_pattern_star_gets_no_keyspace_events() -> None:
-    """Its subscriber was not authorized to learn the keys."""
-    servers = RedisServers()
-    star, subscriber = servers.connect(), servers.connect()
-    star.call("PSUBSCRIBE *")
-    subscriber.call("PSUBSCRIBE __key*")
-    servers.connect().call("SET k v")
-    subscriber.replies(2)
-    assert [] == rest(star)

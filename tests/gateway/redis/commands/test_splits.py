@@ -116,6 +116,7 @@ def test_subscribers_get_each_message_and_keyspace_event_once() -> None:
     """No subscription ends with the shard."""
     servers, wire = filled("sharded")
     events, messages = servers.connect(), servers.connect()
+    wire.call("CONFIG SET notify-keyspace-events AKE")
     events.call("SUBSCRIBE __keyevent@0__:set")
     messages.call("SSUBSCRIBE news")
     wire.pipeline("SET foo 1", "SPUBLISH news 1")

@@ -168,9 +168,10 @@ def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> object:
     elements = _list_to_write(view, key)
     length = elements.length()
     lo, hi = rank_range(start, stop, length)
-    if lo == hi:
+    if lo == hi and length:
+        view.notify(key, b"ltrim")
         view.delete(key)
-    elif hi - lo < length:
+    elif length:
         elements.remove_range(hi, length)
         elements.remove_range(0, lo)
         view.save(key, elements.collection, b"ltrim")

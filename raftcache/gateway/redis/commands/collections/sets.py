@@ -111,6 +111,7 @@ def _spop(view: SlotView, key: bytes, wanted: int | None) -> object:
     elif count == members.length():
         reply = _reply_with(view, _members_in(members.chunks()))
         if count:
+            view.notify(key, b"spop")
             view.delete(key)
         return reply
     else:

@@ -1,7 +1,7 @@
 """CONFIG GET and CONFIG SET, for the few Redis settings that clients and tools use.
 
 `maxmemory` and `maxmemory-policy` are the quota and the eviction policy of the selected database, and are kept in the
-cluster metadata. Every other setting is changed on all running nodes, each until its restart.
+cluster metadata, as is `notify-keyspace-events`. Every other setting is changed on all running nodes, each until its restart.
 
 CONFIG SET checks all its values before it changes any.
 """
@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.catalog.settings import EVENT_FLAGS, KEYSPACE_EVENTS, SETTINGS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange
@@ -23,14 +24,12 @@ from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
-from raftcache.gateway.redis.state.pubsub.notifications import EVENT_FLAGS
 from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
 
 SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
-_EVENTS: Final = "notify-keyspace-events"
-_CHANGEABLE: Final = (*DATABASE_SETTINGS, _EVENTS, *SETTING_RANGES)
+_CHANGEABLE: Final = (*DATABASE_SETTINGS, KEYSPACE_EVENTS, *SETTING_RANGES)
 _UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 
 Done = Callable[[object], None]
@@ -47,7 +46,7 @@ def _config_get(client: RedisClient, globs: list[bytes]) -> object:
         MAXMEMORY: str(bytes_max),
         MAXMEMORY_POLICY: policy,
         "maxclients": str(client.env.limiter.limits.connections_max),
-        _EVENTS: client.services.notifier.event_flags,
+        KEYSPACE_EVENTS: SETTINGS[KEYSPACE_EVENTS].format(client.services.notifier.setting),
         "proto-max-bulk-len": str(client.env.gateway.limits.value_bytes_max),
         "save": "",
         "timeout": "0",
@@ -112,11 +111,11 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
     return DeferredReply(start)
 
 
-def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callable[[], None]], None]:
+def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Done], None]:
     """Returns a function that changes a setting on all running nodes. Raises: `CommandError` for an invalid value."""
-    if name == _EVENTS:
-        if value.strip(EVENT_FLAGS):
-            raise _invalid(name, f"Invalid event class character. Use '{EVENT_FLAGS}'.")
+    if name == KEYSPACE_EVENTS:
+        if value.strip("A" + EVENT_FLAGS):
+            raise _invalid(name, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
         return partial(client.services.notifier.set_event_flags, value)
     no_integer = str(_invalid(name, "argument couldn't be parsed into an integer"))
     number, (lo, hi) = parse_integer(value.encode("utf-8", "surrogateescape"), no_integer), SETTING_RANGES[name]

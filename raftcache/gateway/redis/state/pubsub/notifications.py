@@ -1,5 +1,5 @@
-"""Produces Redis keyspace events. While a client of this node subscribes to them, one watcher follows all keys of the
-cluster.
+"""Publishes Redis keyspace events. While they are switched on and a client of this node subscribes to them, one watcher
+follows all keys of the cluster.
 
 Rules of this file:
 - A subscription is confirmed only once the watcher is established, so it gets every later change.
@@ -11,70 +11,52 @@ Rules of this file:
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from heapq import merge
+from operator import itemgetter
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata, with_setting
+from raftcache.catalog.settings import KEYSPACE_EVENTS, event_flags_of
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.rpcs import SET_EVENT_FLAGS
-from raftcache.gateway.redis.state.broadcast import Broadcast
+from raftcache.gateway.redis.protocol.keyspace_events import EVENT_CLASSES, events_in, note_of
+from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub
+from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub, may_match_events
+from raftcache.ids import NodeId
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.shares import NO_OWNER
-from raftcache.statemachine.collections.collection import events_of_root
-from raftcache.statemachine.model.collection_records import root_head_of
-from raftcache.statemachine.model.layout import ends_with_fields
-from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import serial_of
-from raftcache.statemachine.tables.changes import Change, ChangeKind
+from raftcache.statemachine.tables.changes import ChangeKind
 
-DEFAULT_EVENT_FLAGS: Final = "AKE"
-"""The value of notify-keyspace-events at a start: all events, because they cost nothing while nobody subscribes."""
 CHECK_SECONDS: Final = 0.1
 """The interval at which the watcher for keyspace events is checked and reopened. It is one Raft tick, because an
 earlier retry would not help.
 """
 QUEUED_BYTES_MAX: Final = 1 << 20
-EVENT_BYTES: Final = 128
-"""The memory of a queued event, without its key."""
+CHANGE_BYTES: Final = 192
+"""The memory of a queued change, without its key and its note."""
 
-EVENT_FLAGS: Final = "Ag$lshzxeKEtmdn"
-_EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
-    ChangeKind.PUT: ("$", b"set"),
-    ChangeKind.DELETED: ("g", b"del"),
-    ChangeKind.EXPIRED: ("x", b"expired"),
-    ChangeKind.EVICTED: ("e", b"evicted"),
-}
-_TYPE_FLAGS: Final = "$hslzt"
-"""The `notify-keyspace-events` flag for each type of value, indexed by `ValueType`."""
-
-
-def _events_of(change: Change) -> list[tuple[str, bytes]]:
-    """Returns the flag and name of a change's keyspace events. A collection has one for each kind of command."""
-    if change.kind is ChangeKind.EXPIRED and change.old is not None and ends_with_fields(change.old):
-        return [("h", b"hexpired"), ("g", b"del")]
-    entry = change.after() if root_head_of(change.new) else None
-    if entry is None or entry.value_type is ValueType.BITMAP:
-        return [_EVENTS[change.kind]]
-    flag = _TYPE_FLAGS[entry.value_type]
-    return [("g" if name.endswith(b"_to") else flag, name) for name in events_of_root(entry.root)]
+_ALL_CHANGES: Final = WatchFilter(b"", None, kinds=tuple(ChangeKind), all_namespaces=True)
+_Changes = list[tuple[bytes, bytes, bool]]
+"""The key and note of each change of one revision in one database, and whether the key was absent."""
 
 
 class KeyspaceNotifier:
     """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node."""
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
-        self.event_flags: str = DEFAULT_EVENT_FLAGS
-        """Which events are published, as the flags of Redis' `notify-keyspace-events`, such as `AKE`."""
+        self.setting = 0
+        """The value of `ClusterSettings.keyspace_events` in `_setting_epoch`."""
+        self._setting_epoch = -1
         self._env = env
         self._pubsub = pubsub
         self._databases = databases
         self._connected = connected
-        self._flag_changes = Broadcast(env.node, SET_EVENT_FLAGS, self._on_flags_changed)
         self._queued_bytes = 0
         self._active = False
         """Whether the watcher is needed, and `_maintain_watcher` therefore runs periodically."""
@@ -88,25 +70,50 @@ class KeyspaceNotifier:
         """
         self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
         """The deadlines and callbacks of the subscriptions that wait for the watcher to be established."""
+        env.rpc.serve_deferred(ADOPT_EVENT_FLAGS, self._on_flags_changed)
+        env.node.metadata_subscribers.append(self._on_metadata)
+        self._on_metadata()
 
-    def set_event_flags(self, flags: str, done: Callable[[], None]) -> None:
-        """Sets the flags of `notify-keyspace-events` on all running nodes, and then calls `done`.
+    def set_event_flags(self, flags: str, done: Callable[[object], None]) -> None:
+        """Stores valid `flags` in the cluster metadata. `done` gets OK once the running nodes obey them, or an error.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._flag_changes.send(flags, lambda _: done())
 
-    def _on_flags_changed(self, flags: str) -> None:
-        """Adopts the flags of `notify-keyspace-events` that a CONFIG SET has sent to all nodes."""
-        self.event_flags = flags
+        def on_stored(outcome: ClusterMetadata | RaftCacheError) -> None:
+            if isinstance(outcome, RaftCacheError):
+                done(outcome)
+            else:
+                request = outcome.epoch, outcome.settings.keyspace_events
+                self._env.rpc.call_all(outcome.nodes, ADOPT_EVENT_FLAGS, request, lambda _: done("OK"))
+
+        change = partial(with_setting, name=KEYSPACE_EVENTS, value=flags)
+        self._env.node.require_engine().replicated_metadata.update(change, on_stored)
+
+    def _on_metadata(self) -> None:
+        if (engine := self._env.node.engine) is not None:
+            self._adopt(engine.metadata.epoch, engine.metadata.settings.keyspace_events)
+
+    def _on_flags_changed(self, from_node: NodeId, request: tuple[int, int], done: OnResponse[None]) -> None:
+        self._adopt(request[0], request[1])
+        if self._pubsub.keyspace_subscriptions:
+            self.watch(done)
+        else:
+            done(None)
+
+    def _adopt(self, epoch: int, setting: int) -> None:
+        if epoch > self._setting_epoch:
+            self._setting_epoch, self.setting = epoch, setting
+            if not self._active:
+                self._maintain_watcher()
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
-        """Starts the watcher if necessary. `done` gets None once every later change is sure to be delivered, or an
+        """Starts the watcher if necessary. `done` gets None once every later event is sure to be delivered, or an
         error at the deadline. Raises: `Unavailable` if this node belongs to no cluster.
         """
         env = self._env
         env.node.require_engine()
-        if self._position:
+        if self._position or not self.setting:
             done(None)
             return
         self._waiting.append((env.gateway.clock.monotonic_ns() + env.settings.deadline_ns, done))
@@ -118,7 +125,7 @@ class KeyspaceNotifier:
         env = self._env
         while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("subscribing to keyspace events needs a leader for every shard"))
-        self._active = bool(self._waiting or self._pubsub.keyspace_subscriptions)
+        self._active = bool(self._waiting or (self.setting and self._pubsub.keyspace_subscriptions))
         if self._watcher is not None and (self._ahead_of_metadata or not self._active):
             self._watcher[0].end(self._watcher[1])
         if not self._active:
@@ -133,10 +140,7 @@ class KeyspaceNotifier:
             self._disconnect_subscribers(removed)
             return
         try:
-            self._watcher = (
-                watches,
-                watches.open(WatchFilter(b"", None, all_namespaces=True), self, position=self._position),
-            )
+            self._watcher = watches, watches.open(_ALL_CHANGES, self, position=self._position)
         except RaftCacheError as error:
             self.ended(error, "")
 
@@ -152,8 +156,7 @@ class KeyspaceNotifier:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Queues the keyspace events that `event_flags` enables for the changes in Redis databases."""
-        flags = self.event_flags
+        """Queues the keyspace events of the changes in Redis databases."""
         try:
             unheard_of = self._databases.catalog.cached().next_number
         except Unavailable:
@@ -164,29 +167,30 @@ class KeyspaceNotifier:
             return
         self._position = position
         databases = {namespace.number: number for number, namespace in self._databases.existing().items()}
-        found: list[tuple[int, bytes, bytes]] = []
+        found: dict[tuple[int, int], _Changes] = {}
         size = 0
         for change in events.changes:
             database = databases.get(change.namespace)
-            if database is None:
-                continue
-            for flag, event in _events_of(change):
-                if flag in flags or "A" in flags:
-                    found.append((database, change.key, event))
-                    size += EVENT_BYTES + len(change.key)
+            if database is not None and (note := note_of(change)):
+                found.setdefault((change.revision, database), []).append((change.key, note, change.old is None))
+                size += CHANGE_BYTES + len(change.key) + len(note)
         if found:
             self._queued_bytes += size
-            self._pubsub.queue_of(NO_OWNER).add(self._deliver(found, flags), size, partial(self._on_delivered, size))
+            delivery = self._deliver(found, event_flags_of(self.setting))
+            self._pubsub.queue_of(NO_OWNER).add(delivery, size, partial(self._on_delivered, size))
 
-    def _deliver(self, events: list[tuple[int, bytes, bytes]], flags: str) -> Steps:
-        """Publishes each `(database, key, event)` on the keyspace and keyevent channels that `flags` enable."""
+    def _deliver(self, found: dict[tuple[int, int], _Changes], flags: str) -> Steps:
+        """Publishes the events that `flags` enable. `found` has the changes by revision and database."""
         deliver = self._pubsub.deliver
-        for database, key, event in events:
-            subject = (DATABASE_NAMESPACES[database], key)
-            if "K" in flags:
-                yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, subject, [0])
-            if "E" in flags:
-                yield from deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), key, subject, [0])
+        for (_, database), changes in found.items():
+            by_key = [events_in(note, key, was_absent=was_absent) for key, note, was_absent in changes]
+            for _rank, key, event in by_key[0] if len(by_key) == 1 else merge(*by_key, key=itemgetter(0)):
+                subject, is_enabled = (DATABASE_NAMESPACES[database], key), EVENT_CLASSES[event] in flags
+                if is_enabled and "K" in flags:
+                    yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, subject, [0])
+                if is_enabled and "E" in flags:
+                    yield from deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), key, subject, [0])
+                yield
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:
@@ -212,5 +216,5 @@ class KeyspaceNotifier:
         """Disconnects all subscribers to keyspace events, and logs `error` as the reason."""
         self._position = ""
         for client in list(self._connected.values()):
-            if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):
+            if any(may_match_events(kind, name) for kind, names in client.subscriptions.items() for name in names):
                 self._pubsub.disconnect(client, f"the subscriber has missed keyspace events: {error.message}")

@@ -60,12 +60,17 @@ def encode_push(parts: list[object], protocol: int) -> bytes:
     return b"".join([head, *[encode(part, protocol) for part in parts]])
 
 
+def may_match_events(kind: bytes, name: bytes) -> bool:
+    """Returns whether a subscription to the channel or pattern `name` may get keyspace events."""
+    return name.startswith(KEYSPACE_PREFIX) or (kind == PATTERN and KEYSPACE_PREFIX.startswith(literal_prefix(name)))
+
+
 class PubSub:
     """Keeps the subscriptions of this node's clients, publishes their messages, and delivers incoming ones."""
 
     def __init__(self, env: RedisEnv, connected: dict[int, ClientState]) -> None:
         self.keyspace_subscriptions = 0
-        """The number of subscriptions to keyspace events, which are those whose name begins with `KEYSPACE_PREFIX`."""
+        """The number of subscriptions that may get keyspace events."""
         self._subscribers: dict[bytes, dict[bytes, dict[ClientState, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
         """The subscribed clients by kind of subscription, and then by channel or pattern."""
         self._env = env
@@ -99,7 +104,7 @@ class PubSub:
             self._patterns.setdefault(len(pattern.prefix), {}).setdefault(pattern.prefix, {})[name] = pattern
         client.subscriptions.setdefault(kind, {})[name] = None
         self._subscribers[kind].setdefault(name, {})[client] = None
-        self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
+        self.keyspace_subscriptions += int(may_match_events(kind, name))
         _charge_subscription(client, _subscription_bytes(kind, name))
         self.nodes.start_timer()
 
@@ -151,7 +156,7 @@ class PubSub:
 
     def _remove(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Removes an ended subscription from the lookup tables, unless the client has subscribed again since."""
-        self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
+        self.keyspace_subscriptions -= int(may_match_events(kind, name))
         subscribers = self._subscribers[kind].get(name, {})
         if client not in subscribers or name in client.subscriptions.get(kind, {}):
             return
@@ -265,19 +270,14 @@ class PubSub:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
 
         A subscriber needs the right to read `subject`. That is `(namespace, key)` for a keyspace event, and `("",
-        channel)` for any other message. A pattern matches keyspace events only if it begins with `KEYSPACE_PREFIX`.
+        channel)` for any other message.
         """
-        pattern_prefix = KEYSPACE_PREFIX if subject[0] else b""
         yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], subject, receivers)
         for length in list(self._patterns) if kind == PLAIN else []:
             if length > len(channel):
                 continue
             for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
-                if (
-                    pattern.glob.startswith(pattern_prefix)
-                    and self._has_reader(pattern, subject)
-                    and pattern.matches(channel)
-                ):
+                if self._has_reader(pattern, subject) and pattern.matches(channel):
                     yield from self._push_to_subscribers(
                         PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], subject, receivers
                     )

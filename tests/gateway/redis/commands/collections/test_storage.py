@@ -98,7 +98,7 @@ def test_keyspace_events_name_the_commands(servers: RedisServers) -> None:
     wire.call("HSET h f 1")
     wire.pipeline("MULTI", "HINCRBY h f 1", "HSET h g 1", "EXEC")
     wire.call("HDEL h f g")
-    assert [b"hset", b"hincrby", b"hset", b"del"] == [message[2] for message in listener.replies(4)]
+    assert [b"hset", b"hincrby", b"hset", b"hdel", b"del"] == [message[2] for message in listener.replies(5)]
     listener.close()
 
 

@@ -148,6 +148,7 @@ def test_messages_wait_while_the_password_of_a_subscriber_is_checked(servers: Se
     """With the right password it misses none that it may read; with a wrong one it gets none and is disconnected."""
     servers.switch(on=False)
     right, wrong, publisher = servers.anonymous(), servers.anonymous(), servers.signed_in("root")
+    publisher.call("CONFIG SET notify-keyspace-events AKE")
     right.pipeline(ADA, "SUBSCRIBE m:c", "SUBSCRIBE __keyevent@0__:set")
     wrong.pipeline("AUTH ada wrong", "SUBSCRIBE m:c")
     servers.switch(on=True)

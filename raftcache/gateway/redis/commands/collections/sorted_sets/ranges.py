@@ -200,13 +200,13 @@ def remove_ranks(view: SlotView, key: bytes, members: SortedSet, ranks: tuple[in
     if lo == hi:
         return
     if hi - lo == length:
+        view.notify(key, event)
         view.delete(key)
     elif 2 * (hi - lo) > length and _is_rest_small(view, members, ranks):
         item, rest = view.find(key), SortedSet(view.new_collection(ValueType.ZSET))
         assert item is not None, "a sorted set with members has no key"
         # With the old footprint the write counts as a removal, which a full disk accepts.
         rest.collection.stored_footprint = members.collection.stored_footprint
-        rest.collection.events = members.collection.events.copy()
         _fill(rest, _chunks_outside(members, ranks))
         view.save(key, rest.collection, event, item.expiry)
     else:
