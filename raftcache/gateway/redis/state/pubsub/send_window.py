@@ -19,7 +19,7 @@ class SendWindow:
         self._requests_max = requests_max
         self._user_bytes_max = in_flight_bytes_max // USER_BYTES_DIVISOR
         self._requests: Resource = Resource()
-        self._bytes: Resource = Resource()
+        self._bytes_by_user: dict[int, int] = {}
         self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}
         """The sizes and callbacks of each user's waiting requests. The first user has the next turn."""
         self._is_starting = False
@@ -36,12 +36,12 @@ class SendWindow:
 
     def _count(self, user: int, requests: int, size: int) -> None:
         self._requests.share_of(user).add(requests)
-        self._bytes.share_of(user).add(size)
+        self._bytes_by_user[user] = self._bytes_by_user.get(user, 0) + size
 
     def _next_user(self) -> int | None:
         """Returns the first waiting user who has room."""
         for user in self._waiting:
-            has_bytes = self._bytes.share_of(user).held <= self._user_bytes_max
+            has_bytes = self._bytes_by_user.get(user, 0) <= self._user_bytes_max
             if has_bytes and self._requests.share_of(user).allows(1, self._requests_max):
                 return user
         return None

@@ -28,7 +28,6 @@ from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import Resource
 
 TICK_NS: Final[int] = 100 * NS_PER_MS
 RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
@@ -112,7 +111,7 @@ class SubscriberNodes:
         self._announced_ns: dict[NodeId, int] = {}
         """When each holder last announced itself here."""
         self._requests: dict[_NodesRequest, None] = {}
-        self._requests_by_user: Resource = Resource()
+        self._requests_by_user: dict[int, int] = {}
         self._windows: dict[tuple[NodeId, bool], SendWindow] = {}
         """The windows by node and `is_query`. A query has its own, so that it does not wait for slow deliveries."""
         self._pipelined_max = PIPELINED_MIN
@@ -225,7 +224,7 @@ class SubscriberNodes:
 
     def has_capacity_for(self, user: int, size: int) -> bool:
         """Returns whether a client of `user` that has a message in flight may send another of `size` bytes."""
-        return self._requests_by_user.share_of(user).held < self._pipelined_max and size <= PIPELINED_BYTES_MAX
+        return self._requests_by_user.get(user, 0) < self._pipelined_max and size <= PIPELINED_BYTES_MAX
 
     def _start(self, request: _NodesRequest) -> None:
         nodes = self._env.node.require_engine().metadata.nodes
@@ -234,7 +233,7 @@ class SubscriberNodes:
         elif not request.is_query:
             request.missing = {*nodes, self._env.node_id}
         self._requests[request] = None
-        self._requests_by_user.share_of(request.user).add(1)
+        self._requests_by_user[request.user] = self._requests_by_user.get(request.user, 0) + 1
         self._send(request)
         if request.begun_ns >= self._list_due_ns:
             self._request_list(request.begun_ns)
@@ -256,7 +255,7 @@ class SubscriberNodes:
     def _call(self, request: _NodesRequest, node: NodeId) -> None:
         """Sends `request` to `node`, unless it has timed out meanwhile, or `node` has turned out to hold no lease."""
         rpc, on_response = request.rpc, partial(self._on_response, request, node)
-        if request not in self._requests or node not in request.missing:
+        if node not in request.missing:
             self._release(request, node)
         elif node == self._env.node_id:
             self._env.rpc.call(node, rpc, request.message, on_response)
@@ -303,7 +302,7 @@ class SubscriberNodes:
     def _maybe_finish(self, request: _NodesRequest) -> None:
         if not request.missing and request in self._requests:
             del self._requests[request]
-            self._requests_by_user.share_of(request.user).add(-1)
+            self._requests_by_user[request.user] -= 1
             is_prompt = self._clock.monotonic_ns() - request.begun_ns < TIMEOUT_NS // 10
             self._pipelined_max = min(self._pipelined_max + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
             request.message, request.payload = None, b""  # A silent node's RPC or window keeps the request for long.
