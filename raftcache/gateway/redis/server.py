@@ -129,6 +129,7 @@ class RedisServer:
             *tracking.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,
+            *pubsub.PublishCommands(self.services).commands(),
             *cluster.DISABLED,
         ]
         self.table.add(self.commands)

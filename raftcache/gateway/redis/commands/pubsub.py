@@ -10,7 +10,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
-from raftcache.gateway.redis.execution.limits import command_memory
+from raftcache.gateway.redis.execution.limits import WORK_UNIT_BYTES, command_memory
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -19,7 +19,10 @@ from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED, encode_push, may_match_events
+from raftcache.gateway.redis.state.services import RedisServices
 
+COUNT_WORK_UNITS: Final = 50
+"""The work of counting the receivers of a channel for a script: a round trip of 0.5 ms, which holds up its slot."""
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of pattern matching. The name of a keyspace
 channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
@@ -43,7 +46,6 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     shards.
     """
     env = client.env
-    client.transaction.refuse_if_open()
     env.node.require_engine()
 
     def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
@@ -95,7 +97,6 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
 
 def _unsubscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE. Without names, it ends all subscriptions of that `kind`."""
-    client.transaction.refuse_if_open()
     return client.env.pacer.deferred_reply(
         _remove_subscriptions(client, kind, names or list(client.subscriptions.get(kind, {})))
     )
@@ -136,10 +137,53 @@ def _publish(client: RedisClient, channel: bytes, message: bytes, kind: bytes) -
     return DeferredReply(partial(client.services.pubsub.publish, user, [(kind, channel, message)]))
 
 
-def _publish_after_commit(view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
-    """Runs PUBLISH or SPUBLISH inside a script. The message waits for the commit, so the reply is 0 receivers."""
-    view.publish(pack([kind, channel, message]))
-    return 0
+class PublishCommands:
+    """Implements PUBLISH and SPUBLISH for one node."""
+
+    def __init__(self, services: RedisServices) -> None:
+        self._services = services
+
+    def commands(self) -> list[RedisCommand[RedisClient]]:
+        """Returns their definitions for the command table."""
+        return [
+            RedisCommand(
+                text(kind) + "publish",
+                "pubsub loading stale fast may_replicate",
+                (KEY if kind == SHARDED else STRING).checked(_check_name) + VALUE + fixed(kind=kind),
+                self._publish_after_commit,
+                find_keys=_no_keys,
+                serve=_publish,
+                needs=RequiredRight.PUBLISH,
+            )
+            for kind in (PLAIN, SHARDED)
+        ]
+
+    def _publish_after_commit(self, view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
+        """Runs the command in a script. The message waits for the commit, so the reply counts the present receivers."""
+        view.publish(pack([kind, channel, message]))
+        count = 0 if view.is_posted else view.receivers.get((kind, channel))
+        return self._count_receivers(view, kind, channel) if count is None else count
+
+    def _count_receivers(self, view: SlotView, kind: bytes, channel: bytes) -> Steps:
+        """Suspends the script until the nodes with subscribers have responded. Raises: `Unavailable`."""
+        outcomes: list[object] = []
+
+        def on_counted(outcome: object) -> None:
+            outcomes.append(outcome)
+            view.is_suspended = False
+            self._services.env.schedule()
+
+        view.meter.count_scan(COUNT_WORK_UNITS * WORK_UNIT_BYTES)
+        self._services.pubsub.count_receivers(view.call.user, kind, channel, on_counted)
+        while not outcomes:
+            view.is_suspended = True
+            yield
+        count = outcomes[0]
+        if isinstance(count, RaftCacheError):
+            raise count
+        assert isinstance(count, int), type(count)
+        view.receivers[kind, channel] = count
+        return count
 
 
 # --- PUBSUB -----------------------------------------------------------------------------------------------------------
@@ -219,7 +263,6 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
             find_keys=_no_keys,
             check=_check_names,
             serve=serve,
-            in_multi="now",
             while_subscribed=True,
             serves_in_steps=True,
             needs=needs,
@@ -231,19 +274,6 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
     ]
 
 
-def _publish_command(kind: bytes) -> RedisCommand[RedisClient]:
-    """Returns the definition of PUBLISH or SPUBLISH, depending on `kind`."""
-    return RedisCommand(
-        text(kind) + "publish",
-        "pubsub loading stale fast may_replicate",
-        (KEY if kind == SHARDED else STRING).checked(_check_name) + VALUE + fixed(kind=kind),
-        _publish_after_commit,
-        find_keys=_no_keys,
-        serve=_publish,
-        needs=RequiredRight.PUBLISH,
-    )
-
-
 _GLOB: Final = optional(bytes).checked(_check_name)
 _CHANNELS: Final = STRINGS.at_least(0).checked(_check_name)
 
@@ -253,8 +283,6 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     *_subscription_commands(PLAIN),
     *_subscription_commands(PATTERN),
     *_subscription_commands(SHARDED),
-    _publish_command(PLAIN),
-    _publish_command(SHARDED),
     RedisCommand(
         "pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), serve=_pubsub_channels, needs=RequiredRight.USER
     ),

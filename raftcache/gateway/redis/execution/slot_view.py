@@ -140,6 +140,8 @@ class BatchView:
         listed keys, it holds just the part of the tag that detects created keys.
         """
         self._whole_key_set = b""
+        self.receivers: dict[tuple[bytes, bytes], int] = {}
+        """The receivers that scripts have counted, by kind and channel. Each count was taken after all calls arrived."""
         self.busy_keys: list[set[bytes]] = []
         """The keys of each earlier batch that was committing when this one began."""
         self.awaited_keys: set[bytes] | None = None
@@ -194,6 +196,9 @@ class SlotView:
         self.slot = batch.slot
         self.messages: list[bytes] = []
         """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
+        self.receivers = batch.receivers
+        self.is_posted = False
+        """Whether a script has called the running command, and ignores its reply unless that is an error."""
         self.hits = 0
         """The number of calls of `look_up` that found their key. `misses` counts the others."""
         self.misses = 0
@@ -218,7 +223,7 @@ class SlotView:
         self.may_suspend = False
         """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
         self.is_suspended = False
-        """Whether the running command waits for the disk, so that its next step would achieve nothing."""
+        """Whether the running command waits for the disk or for other nodes, so that its next step would achieve nothing."""
         self.removed_fields_max = 0
         """How many expired fields the call removes from each hash that it opens. It is 0 if the call cannot write."""
         self._batch = batch

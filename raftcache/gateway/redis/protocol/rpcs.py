@@ -114,13 +114,18 @@ ANNOUNCE_SUBSCRIBERS: Final = Rpc(227, NodeId, None, timeout_ms=1000)
 """Adds the given node to a publisher's list of lease holders."""
 
 PublishedMessage = tuple[bytes, bytes, bytes] | bytes
-"""The kind, channel and text of a message. A script's are packed, because one script may publish very many."""
+"""The kind, channel and text of a message. A script's are packed, because one script may publish very many. A client's
+is not, because that would copy its text.
+"""
 
 PUBLISH: Final = Rpc(137, tuple[int, list[PublishedMessage]], int, timeout_ms=60_000, request_bytes_max=None)
 """Delivers `(publishing user, messages)` to the receiving node's subscribers, and returns the number of deliveries.
 
 Its timeout is much longer than a client waits, because the request takes room on the link until it is delivered.
 """
+
+COUNT_RECEIVERS: Final = Rpc(156, tuple[bytes, bytes], int, timeout_ms=4500)
+"""Returns what `PUBLISH` would for a message of this `(kind, channel)`."""
 
 
 class SubscriberQuery(Struct, array_like=True):

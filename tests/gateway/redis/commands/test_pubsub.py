@@ -8,10 +8,10 @@ import pytest
 
 from raftcache.errors import Compacted
 from raftcache.gateway.redis.protocol.packing import pack
-from raftcache.gateway.redis.protocol.rpcs import PUBLISH, SUBSCRIBER_LEASE
-from raftcache.gateway.redis.state.pubsub.subscriber_nodes import GRANT_NS, PUBLISHER_NS
+from raftcache.gateway.redis.protocol.rpcs import COUNT_RECEIVERS, PUBLISH, SUBSCRIBER_LEASE
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import GRANT_NS, PUBLISHER_NS, TIMEOUT_NS
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
-from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, script
 from tests.framework.nodes.cluster import InProcessNode, RecordedRpc
 from tests.simulation.zoo import broken
 
@@ -302,3 +302,50 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
     assert [1, 2] == [reply[2] for reply in wire.replies(2)]
     assert 2 == wire.connection.client.services.pubsub.keyspace_subscriptions
+
+
+def test_publish_in_a_script_returns_the_receivers_on_all_nodes() -> None:
+    """Each channel is counted once, only nodes with subscribers are asked, and a call that is a statement asks none."""
+    servers = without_leases()
+    leader = servers.nodes.lead()
+    subscriber, wire, asked = servers.connect(), servers.connect(leader), []
+    servers.nodes.hold_calls = lambda call: call.kind == COUNT_RECEIVERS.number and asked.append(call.target)
+    counting = script(
+        "return {redis.call('publish', 'c', 1), redis.call('publish', 'c', 2), redis.call('spublish', 'c', 3)}"
+    )
+    assert ([0, 0, 0], []) == (wire.call(counting), asked)
+    subscriber.pipeline("SUBSCRIBE c", "PSUBSCRIBE c*")
+    assert (None, []) == (wire.call(script("redis.call('publish', 'c', 0)")), asked)
+    assert ([2, 2, 0], 2) == (wire.call(counting), len(asked))
+    assert [b"0", b"0", b"1", b"1", b"2", b"2"] == [text for _, text in rest(subscriber)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["count lost", "leader lost"])
+def test_a_script_that_waits_for_its_count_takes_effect_once(fault: str) -> None:
+    """It gets no count that leaves out a subscriber, and the run that has failed publishes nothing."""
+    servers = RedisServers()
+    nodes, leader = servers.nodes, servers.nodes.lead()
+    subscriber, wire = servers.connect(), servers.connect()
+    subscriber.call("SUBSCRIBE c")
+    servers.by_node[next(node for node in nodes if node is not leader)].services.pubsub.nodes._lease_ends_ns = 1 << 62
+    nodes.lose_answers = lambda call: call.kind == COUNT_RECEIVERS.number and call.origin.node == leader.node
+    wire.send(script("return {redis.call('incr', KEYS[1]), redis.call('publish', 'c', 'm')}", "n"))
+    ended_ns = leader.clock.monotonic_ns() + (TIMEOUT_NS + PUBLISHER_NS if fault == "count lost" else 0)
+    servers.until(lambda: leader.clock.monotonic_ns() > ended_ns)
+    assert not wire.received
+    if fault == "leader lost":
+        nodes.isolate(leader)
+    else:
+        nodes.lose_answers = lambda call: False
+    assert ([[1, 1]], [[b"message", b"c", b"m"]]) == (wire.replies(1), subscriber.replies(1))
+    assert [] == rest(subscriber)
+
+
+def test_a_transaction_may_subscribe() -> None:
+    """The message that it publishes to itself follows the reply of EXEC, as in Redis."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    replies = wire.pipeline("MULTI", "INCR n", "SUBSCRIBE a", "PSUBSCRIBE b", "PUNSUBSCRIBE", "PUBLISH a m", "EXEC")
+    assert [1, [b"subscribe", b"a", 1], [b"psubscribe", b"b", 2], [b"punsubscribe", b"b", 1], 1] == replies[-1]
+    assert [[b"a", b"m"]] == rest(wire)

@@ -88,7 +88,7 @@ class ScriptBridge:
         done(self._outcome or outcome)
 
     def is_suspended(self) -> bool:
-        """Returns whether the command that the script has called waits for the disk."""
+        """Returns whether the command that the script has called waits for the disk or for other nodes."""
         return self._view.is_suspended
 
     def respond(self, request: list[bytes]) -> list[bytes] | None:
@@ -108,6 +108,7 @@ class ScriptBridge:
                 return [digest] if isinstance(digest, bytes) else None
             if kind == b"check":
                 return [encode(self._may_call(request[2:]), 2)]
+            self._view.is_posted = kind == b"post"
             protocol = 3 if request[1] == b"3" else 2
             reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
             if self._steps is not None:

@@ -25,7 +25,7 @@ class DeliveryQueue:
     def add(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
         """Queues a `delivery` whose messages take `size` bytes. `done` gets its result or error."""
         self._queue.append((delivery, size + DELIVERY_BYTES, done))
-        self._count(size + DELIVERY_BYTES)
+        count_bytes(self._env, self._share, size + DELIVERY_BYTES)
         self._maybe_drain()
 
     def _maybe_drain(self) -> None:
@@ -48,9 +48,11 @@ class DeliveryQueue:
 
     def _end_delivery(self, result: object) -> None:
         _, size, done = self._queue.popleft()
-        self._count(-size)
+        count_bytes(self._env, self._share, -size)
         done(result)
 
-    def _count(self, size: int) -> None:
-        self._share.add(size)
-        self._env.gateway.in_flight.share_of(NO_OWNER).add(size)
+
+def count_bytes(env: RedisEnv, share: Share, size: int) -> None:
+    """Adds `size` bytes of messages, which may be negative, to `share` and to the node's memory for requests."""
+    share.add(size)
+    env.gateway.in_flight.share_of(NO_OWNER).add(size)

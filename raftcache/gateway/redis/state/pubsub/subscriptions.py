@@ -13,6 +13,7 @@ Rules of this file:
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
 from raftcache.auth.permissions import PrefixSet
@@ -24,6 +25,7 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
 from raftcache.gateway.redis.protocol.replies import encode
 from raftcache.gateway.redis.protocol.rpcs import (
+    COUNT_RECEIVERS,
     COUNT_SUBSCRIBERS,
     PUBLISH,
     SUBSCRIBER_PAGE,
@@ -33,11 +35,11 @@ from raftcache.gateway.redis.protocol.rpcs import (
 )
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue
+from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue, count_bytes
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import NO_OWNER, Resource, Share
+from raftcache.shares import Resource, Share
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -84,6 +86,7 @@ class PubSub:
         """The size of the scripts' messages that are on their way. Other messages count in their clients' memory."""
         self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
         env.rpc.serve_direct(PUBLISH, self._on_messages)
+        env.rpc.serve_deferred(COUNT_RECEIVERS, self._on_count)
         env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
 
     def _has_subscribers(self) -> bool:
@@ -209,30 +212,38 @@ class PubSub:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
+        self.nodes.send_once(PUBLISH, (user, messages), user, _size_of(messages), partial(_add_up, done))
 
-        def add_up(outcome: list[int] | RaftCacheError) -> None:
-            done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
+    def count_receivers(self, user: int, kind: bytes, channel: bytes, done: Callable[[object], None]) -> None:
+        """Calls `done` with the number of receivers that a message would have, or with `Unavailable`. It may also raise
+        that.
+        """
+        self.nodes.query(COUNT_RECEIVERS, (kind, channel), user, len(channel), partial(_add_up, done))
 
-        self.nodes.send_once(PUBLISH, (user, messages), user, _size_of(messages), add_up)
+    def _on_count(self, from_node: NodeId, request: tuple[bytes, bytes], done: OnResponse[int]) -> None:
+        self._env.pacer.run(self._count_receivers(request[0], request[1]), cast("Callable[[object], None]", done))
+
+    def _count_receivers(self, kind: bytes, channel: bytes) -> Steps:
+        receivers = [0]
+        yield from self.deliver(kind, channel, None, ("", channel), receivers)
+        return receivers[0]
 
     def publish_in_background(self, user: int, messages: list[bytes]) -> None:
         """Publishes a script's messages without waiting. Errors are only logged: they cannot change its reply."""
-        share, size = self._background_bytes.share_of(user), command_memory(messages) + DELIVERY_BYTES
-        memory = self._env.gateway.in_flight.share_of(NO_OWNER)
+        env, share, size = self._env, self._background_bytes.share_of(user), command_memory(messages) + DELIVERY_BYTES
 
         def on_published(outcome: object) -> None:
-            share.add(-size)
-            memory.add(-size)
+            count_bytes(env, share, -size)
             if isinstance(outcome, RaftCacheError):
-                self._env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
+                env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
 
-        has_room = _has_room(share, size, self._env.gateway.limits.in_flight_bytes_max // 4)
-        share.add(size)
-        memory.add(size)
+        has_room = _has_room(share, size, env.gateway.limits.in_flight_bytes_max // 4)
+        count_bytes(env, share, size)
         try:
             if not has_room:
                 raise Overloaded(_NO_ROOM)
-            self.publish(user, list(messages), on_published)
+            packed: list[PublishedMessage] = list(messages)
+            self.nodes.send_once(PUBLISH, (user, packed), user, size, on_published)
         except RaftCacheError as error:
             on_published(error)
 
@@ -265,9 +276,10 @@ class PubSub:
         return receivers[0]
 
     def deliver(
-        self, kind: bytes, channel: bytes, text: bytes, subject: tuple[str, bytes], receivers: list[int]
+        self, kind: bytes, channel: bytes, text: bytes | None, subject: tuple[str, bytes], receivers: list[int]
     ) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
+        Without `text`, it only counts them.
 
         A subscriber needs the right to read `subject`. That is `(namespace, key)` for a keyspace event, and `("",
         channel)` for any other message.
@@ -300,6 +312,10 @@ class PubSub:
             if name not in client.subscriptions.get(kind, {}) or not client.access.may_receive(subject[0], subject[1]):
                 yield
                 continue
+            if parts[-1] is None:
+                receivers[0] += 1
+                yield
+                continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
                 reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
                 client.env.limiter.on_refused(connection.address, "", reason)
@@ -312,6 +328,10 @@ class PubSub:
             receivers[0] += 1
             yield
         return None
+
+
+def _add_up(done: Callable[[object], None], outcome: list[int] | RaftCacheError) -> None:
+    done(outcome if isinstance(outcome, RaftCacheError) else sum(outcome))
 
 
 def _size_of(messages: list[PublishedMessage]) -> int:
