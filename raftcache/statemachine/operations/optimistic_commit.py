@@ -160,8 +160,7 @@ class OptimisticCommit(Operation):
         size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
         for change in self.changes:
             size += change.request_bytes()
-        for note in self.notes:
-            size += len(note)
+        size += sum(map(len, self.notes))
         for _, _, splices in self.pages:
             size += PAGE_OVERHEAD_BYTES + len(splices)
         for _, reply in self.replies:
@@ -192,10 +191,10 @@ class OptimisticCommit(Operation):
                 return CommitResult(state.revision, False)
         for collection, number, splices in self.pages:
             state.splice_page(self._page_key(collection, number), splices)
-        for at, change in enumerate(self.changes):
+        for change in self.changes:
             change.evaluate(state)
-            if at < len(self.notes):
-                state.annotate(change.key, self.notes[at])
+        if self.notes:
+            state.annotate_all(dict(zip([change.key for change in self.changes], self.notes, strict=False)))
         return CommitResult(state.revision)
 
 

@@ -105,7 +105,14 @@ class ChangeList:
         """Whether some replaced records were left out of `olds` because the list exceeded `DATA_BYTES_MAX`."""
 
     def add(
-        self, kind: ChangeKind, namespace: int, key: bytes, revision: Revision, old: bytes | None, new: bytes | None
+        self,
+        kind: ChangeKind,
+        namespace: int,
+        key: bytes,
+        revision: Revision,
+        old: bytes | None,
+        new: bytes | None,
+        note: bytes | None,
     ) -> None:
         """Appends one change. `old` and `new` are the key's encoded records before and after it; None means absent."""
         if self.data_bytes > DATA_BYTES_MAX and old is not None:
@@ -116,13 +123,10 @@ class ChangeList:
         self.revisions.append(revision)
         self.olds.append(old)
         self.news.append(new)
-        self.notes.append(None)
+        self.notes.append(note)
         self.data_bytes += len(key) + (0 if old is None else len(old)) + (0 if new is None else len(new))
-
-    def annotate(self, note: bytes) -> None:
-        """Gives the last change a note."""
-        self.notes[-1] = note
-        self.data_bytes += len(note)
+        if note is not None:
+            self.data_bytes += len(note)
 
     def extend(self, later: "ChangeList") -> None:
         """Appends all changes of the list `later`."""

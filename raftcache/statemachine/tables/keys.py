@@ -769,15 +769,14 @@ class KeyTable:
             self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
         if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
-            self.changes.add(kind, namespace, key, self.revision, old, new)
-            if self.notes is not None and key in self.notes:
-                self.changes.annotate(self.notes[key])
+            self.changes.add(
+                kind, namespace, key, self.revision, old, new, None if self.notes is None else self.notes.get(key)
+            )
 
     def report_transient(self, key: bytes, namespace: int, note: bytes) -> None:
         """Tells subscribers that the current command has created and deleted `key`."""
         if self.changes is not None:
-            self.changes.add(ChangeKind.TOUCHED, namespace, key, self.revision, None, None)
-            self.changes.annotate(note)
+            self.changes.add(ChangeKind.TOUCHED, namespace, key, self.revision, None, None, note)
 
     def _count_removal(self, kind: ChangeKind, namespace: int) -> None:
         if (stats := self.namespaces.stats.get(namespace)) is not None:

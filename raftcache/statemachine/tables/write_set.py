@@ -41,8 +41,7 @@ class WriteSet:
         """The keys in `collections` that only lose expired fields, or None if there are none."""
         self.touches = False
         """Whether the command sets or removes the TTL of a key. It then takes a revision, so that watches can report it."""
-        self.notes: dict[bytes, bytes] | None = None
-        """The `Change.note` of each key that has one. A key with a note and no change was created and deleted."""
+        self._notes: dict[bytes, bytes] | None = None
         self._pages: list[tuple[bytes, bytes]] = []
         """The key and the new content of each page of a collection that is written."""
         self._freed: list[tuple[bytes, list[int]]] = []
@@ -154,12 +153,15 @@ class WriteSet:
         self._lifetimes[key] = lifetime
 
     def annotate(self, key: bytes, note: bytes) -> None:
-        """Gives the change of `key` a note. If the key has no change, the command still takes a revision."""
-        if self.notes is None:
-            self.notes = {}
-        self.notes[key] = note
-        if key not in self._lifetimes:
-            self.touches = True
+        """Gives the change of `key` a `Change.note`."""
+        if self._notes is None:
+            self._notes = {}
+        self._notes[key] = note
+
+    def annotate_all(self, notes: dict[bytes, bytes]) -> None:
+        """Sets the notes of all keys. One that has no change counts as created and deleted, which takes a revision."""
+        self._notes = notes
+        self.touches = self.touches or not notes.keys() <= self._lifetimes.keys()
 
     def put_collection(self, key: bytes, root: bytes, lifetime: Lifetime, freed: list[int]) -> None:
         """Buffers a write that makes `key` hold the collection with the encoded `root`, which no longer uses the pages
@@ -204,7 +206,7 @@ class WriteSet:
         """
         self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
-        self._keys.notes = self.notes
+        self._keys.notes = self._notes
         if self._keys.eviction_policies:
             for key, entry in self._stored.items():
                 if entry is not None and key not in lifetimes:
@@ -232,9 +234,9 @@ class WriteSet:
             if key not in writes:
                 kind = ChangeKind.TOUCHED if self.touches else ChangeKind.TTL_CHANGED
                 self._keys.set_lifetime(key, self._namespace, lifetime, kind)
-        if self.notes is not None:
-            self._keys.notes = None
-            for key, note in self.notes.items():
+        self._keys.notes = None
+        if self._notes is not None and self.touches:
+            for key, note in self._notes.items():
                 if key not in lifetimes:
                     self._keys.report_transient(key, self._namespace, note)
         if self._fence is not None:
