@@ -18,7 +18,7 @@ DAY_MS: Final = 24 * 60 * MINUTE_MS
 YEAR_MS: Final = 365 * DAY_MS
 REPLICA_COUNTS: Final = (1, 3, 5, 7)
 """The allowed values of the setting `replicas`. An even number of voters survives no more failures than one fewer."""
-KEYSPACE_EVENTS: Final = "notify-keyspace-events"
+KEYSPACE_EVENTS: Final = "redis.keyspace-events"
 EVENT_FLAGS: Final = "g$lshzxetdnKEm"
 """The flags of Redis' `notify-keyspace-events`, in the order of their bits. `A` stands for those before `n`."""
 _ALL_EVENTS: Final = EVENT_FLAGS[: EVENT_FLAGS.index("n")]

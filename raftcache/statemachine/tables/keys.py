@@ -769,9 +769,7 @@ class KeyTable:
             self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
         if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
-            self.changes.add(
-                kind, namespace, key, self.revision, old, new, None if self.notes is None else self.notes.get(key)
-            )
+            self.changes.add(kind, namespace, key, self.revision, old, new, self.notes.get(key) if self.notes else None)
 
     def report_transient(self, key: bytes, namespace: int, note: bytes) -> None:
         """Tells subscribers that the current command has created and deleted `key`."""

@@ -1,6 +1,6 @@
 """The commands on keys regardless of their values: DEL, EXISTS, EXPIRE, TTL, RENAME, COPY and their relatives.
 
-Caveat: expiry is stored in shard time, so PEXPIRETIME shifts when the leader changes or the clocks drift.
+Caveat: expiry is stored in shard time, so PEXPIRETIME shifts when a leader corrects the time of day.
 """
 
 from typing import Final

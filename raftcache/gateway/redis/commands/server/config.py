@@ -29,7 +29,8 @@ from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
 SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
-_CHANGEABLE: Final = (*DATABASE_SETTINGS, KEYSPACE_EVENTS, *SETTING_RANGES)
+_EVENTS: Final = "notify-keyspace-events"
+_CHANGEABLE: Final = (*DATABASE_SETTINGS, _EVENTS, *SETTING_RANGES)
 _UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
 
 Done = Callable[[object], None]
@@ -46,7 +47,7 @@ def _config_get(client: RedisClient, globs: list[bytes]) -> object:
         MAXMEMORY: str(bytes_max),
         MAXMEMORY_POLICY: policy,
         "maxclients": str(client.env.limiter.limits.connections_max),
-        KEYSPACE_EVENTS: SETTINGS[KEYSPACE_EVENTS].format(client.services.notifier.setting),
+        _EVENTS: SETTINGS[KEYSPACE_EVENTS].format(client.services.notifier.setting),
         "proto-max-bulk-len": str(client.env.gateway.limits.value_bytes_max),
         "save": "",
         "timeout": "0",
@@ -113,7 +114,7 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
 
 def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Done], None]:
     """Returns a function that changes a setting on all running nodes. Raises: `CommandError` for an invalid value."""
-    if name == KEYSPACE_EVENTS:
+    if name == _EVENTS:
         if value.strip("A" + EVENT_FLAGS):
             raise _invalid(name, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
         return partial(client.services.notifier.set_event_flags, value)
