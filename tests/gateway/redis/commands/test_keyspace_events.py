@@ -1,14 +1,15 @@
 """Keyspace events, and the other side effects of commands: invalidations and expiry times."""
 
 import socket
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from raftcache.ids import ShardId
 from tests.framework.auth import prefix_role
-from tests.framework.gateway.redis_comparison import SEEDS, Comparison
-from tests.framework.gateway.redis_servers import LIMITS, RedisServers, SecuredServers, Wire, script
+from tests.framework.gateway.redis_comparison import SEEDS, Comparison, SideEffects
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers, SecuredServers, Wire, packed, script
 
 FORMS = [
     "SET K V",
@@ -86,6 +87,19 @@ def test_side_effects_are_those_of_redis(redis: socket.socket, seed: int, kind: 
     """Keys change their type and TTL by fast paths, pipelines, transactions and scripts."""
     comparison = Comparison(redis, RedisServers(1, kind=kind))
     comparison.check_random(FORMS, CHOICES, seed=seed, groups=60 if seed < 2 else 500)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrong", ["SET a 1 PXAT 4000000000001", "SET a 1 EX 900", "SET b 1 PXAT 4000000000000"])
+def test_other_side_effects_are_caught(redis: socket.socket, wrong: str) -> None:
+    """The comparison notices another expiry time, and another event."""
+    comparison = Comparison(redis)
+    with closing(SideEffects(comparison, redis.getpeername())) as effects:
+        redis.sendall(packed("SET a 1 PXAT 4000000000000"))
+        assert b"+OK\r\n" == redis.recv(5)
+        comparison.wire.send(wrong)
+        with pytest.raises(AssertionError):
+            effects.check(wrong)
 
 
 def subscribed(servers: RedisServers, flags: str = "KA") -> Wire:
