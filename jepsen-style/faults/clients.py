@@ -147,6 +147,9 @@ class Client:
         self._redis: dict[tuple[str, int], Redis] = {}
         self._streams: dict[tuple[str, int], tuple[asyncio.StreamReader, asyncio.StreamWriter]] = {}
         """The idle connections for exchanges, by node and process."""
+        self._exchanging: asyncio.StreamWriter | None = None
+        """The connection of the exchange in flight, if any."""
+        self.has_hung_up = False
 
     async def attempt(
         self,
@@ -210,7 +213,7 @@ class Client:
         self._record(invocation, gateway, start_ns, "ok", result=result)
         return Outcome("ok", "", result, result)
 
-    async def attempt_exchange(self, exchange: Exchange) -> Outcome:
+    async def attempt_exchange(self, exchange: Exchange, timeout_seconds: float | None = EXCHANGE_SECONDS) -> Outcome:
         """Runs `exchange` once through a Redis port, and records it, with the nodes that have died meanwhile."""
         reached = await self._reach()
         if reached is None:
@@ -222,16 +225,16 @@ class Client:
             reader, writer = idle or await self._connect_redis(gateway)
         except OSError:
             return Outcome(None, "nobody was reached")
-        if reader.at_eof() or writer.is_closing():
+        if reader.at_eof() or writer.is_closing() or self.has_hung_up:
             writer.close()
             return Outcome(None, "the connection had ended")
-        start_ns = time.monotonic_ns()
+        start_ns, self._exchanging = time.monotonic_ns(), writer
         with contextlib.suppress(OSError):  # A timeout is one too.
-            async with asyncio.timeout(EXCHANGE_SECONDS):
+            async with asyncio.timeout(timeout_seconds):
                 writer.write(exchange.begin())
                 while exchange.status is None and (data := await reader.read(1 << 16)):
                     writer.write(exchange.receive(data))
-        end_ns, after = time.monotonic_ns(), self._processes()
+        end_ns, after, self._exchanging = time.monotonic_ns(), self._processes(), None
         if exchange.status is None:
             exchange.end("info", CONNECTION if process in after else OWN_NODE)
         if died := sorted(name for name, _ in before - after):
@@ -244,6 +247,12 @@ class Client:
         else:
             writer.close()
         return Outcome(op.status, reason, exchange if exchange.is_conclusive else None, op.result)
+
+    def hang_up(self) -> None:
+        """Ends the exchange in flight with an unknown outcome. The client sends no further one."""
+        self.has_hung_up = True
+        if self._exchanging is not None:
+            self._exchanging.transport.abort()
 
     async def _connect_redis(self, gateway: Gateway) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Opens a connection to a Redis port, and signs in. Raises: `OSError`."""

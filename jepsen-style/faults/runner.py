@@ -165,8 +165,9 @@ class Run:
             self._context = NemesisContext(cluster, Random(f"{plan.seed}/nemesis"), self.recorder)
             try:
                 if await self._started(cluster):
-                    await self._run_load_and_faults()
-                    await self._settle()
+                    async with self.workload.outlasting(self._client):
+                        await self._run_load_and_faults()
+                        await self._settle()
             finally:
                 for client in self._clients:
                     await client.close()

@@ -79,6 +79,7 @@ def test_every_workload_has_its_name() -> None:
         "redis-sharded",
         "queue",
         "pop",
+        "groups",
         "hash",
         "database",
     } == {*WORKLOADS}

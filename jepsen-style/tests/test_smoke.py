@@ -73,7 +73,7 @@ def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: st
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("workload", ["queue", "pop", "hash"])
+@pytest.mark.parametrize("workload", ["queue", "pop", "groups", "hash"])
 def test_collections_lose_nothing_when_leaders_die(tmp_path: Path, workload: str) -> None:
     """Every checker says ok, that of the pages too. BRPOP loses no element of a client whose own node lives."""
     facts = run(Plan(workload, "kill-leader", SEED, 2 * SECONDS, tmp_path / "run"), lambda text: None)
@@ -89,6 +89,9 @@ def test_collections_lose_nothing_when_leaders_die(tmp_path: Path, workload: str
     [
         ("queue", "kill-leader", "move_in_two_commits", "queue"),
         ("pop", "flaky-links", "retried_pop_applied_twice", "queue"),
+        ("queue", "none", "cut_pipeline_repeated", "replies"),
+        ("groups", "kill-leader", "delivery_not_pending", "groups"),
+        ("groups", "none", "one_group_woken", "groups"),
         ("hash", "kill-leader", "page_write_lost", "hash"),
         ("hash", "none", "pages_orphaned", "pages"),
     ],

@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import inspect
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -41,6 +41,12 @@ from raftcache.errors import Overloaded, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
+from raftcache.gateway.redis.blocking.feed import WaiterFeed
+from raftcache.gateway.redis.blocking.queues import KeyQueue
+from raftcache.gateway.redis.blocking.registry import WaiterRegistry
+from raftcache.gateway.redis.commands.collections.streams import reads as stream_reads
+from raftcache.gateway.redis.commands.collections.streams.arguments import ReadOptions
+from raftcache.gateway.redis.commands.collections.streams.lookup import GroupMember
 from raftcache.gateway.redis.commands.scripting import bridge
 from raftcache.gateway.redis.commands.transactions import _RunningExec
 from raftcache.gateway.redis.dispatch import local_reads
@@ -48,14 +54,14 @@ from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
-from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
+from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _MergedRequest
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.commit_builder import CommitBuilder
 from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
-from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
@@ -127,6 +133,8 @@ from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine import stepped_commit
 from raftcache.statemachine.applier import EntryApplier
+from raftcache.statemachine.collections.collection import Collection
+from raftcache.statemachine.collections.consumer_groups import ConsumerGroup
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
@@ -1299,6 +1307,70 @@ def retried_pop_applied_twice(patch: Patches) -> None:
         original(self, slot_request, error if error.definite else Unavailable(error.message))
 
     original = patch.set(Dispatcher, "on_error", on_error)
+
+
+@_bug("a pipeline that the leader has ended early is sent again from its start", "thesis §6.3", "queue")
+def cut_pipeline_repeated(patch: Patches) -> None:
+    def succeed(self: _MergedRequest, replies: list[bytes]) -> None:
+        original(self, replies if len(replies) == len(self.commands) else [])
+
+    original = patch.set(_MergedRequest, "succeed", succeed)
+
+
+@_bug("an XADD in doubt is reported as refused", "TRYAGAIN promises that nothing has happened", "groups")
+def doubt_reported_as_refusal(patch: Patches) -> None:
+    def on_error(self: Dispatcher, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        if error.definite or not any(command[0] == b"XADD" for command in slot_request.commands):
+            original(self, slot_request, error)
+        else:
+            self.fail(slot_request, Unavailable(error.message))
+
+    original = patch.set(Dispatcher, "on_error", on_error)
+
+
+@_bug("the entries that a woken consumer gets do not become pending", "XREADGROUP with NOACK", "groups")
+def delivery_not_pending(patch: Patches) -> None:
+    def deliver(view: SlotView, member: GroupMember, lo: int, hi: int, options: ReadOptions) -> object:
+        options.needs_ack = not view.call.waiter
+        return original(view, member, lo, hi, options)
+
+    original = patch.set(stream_reads, "_deliver", deliver)
+
+
+@_bug("a group does not advance past the last of several delivered entries", "an off-by-one error", "groups")
+def entry_delivered_twice(patch: Patches) -> None:
+    def deliver(view: SlotView, member: GroupMember, lo: int, hi: int, options: ReadOptions) -> object:
+        reply = original(view, member, lo, hi, options)
+        member.group.last_id = member.stream.id_at(max(lo, hi - 2))
+        return reply
+
+    original = patch.set(stream_reads, "_deliver", deliver)
+
+
+@_bug("XACK counts an entry and leaves it pending", "Redis: a failover forgets an XACK", "groups")
+def ack_not_stored(patch: Patches) -> None:
+    patch.set(ConsumerGroup, "remove_pending", lambda self, entry_id: self.pending(entry_id) is not None)
+
+
+@_bug("XADD wakes the consumers of only one group, and the sweep the others", "a lost wake-up", "groups")
+def one_group_woken(patch: Patches) -> None:
+    def wake_all(self: WaiterRegistry, shard: Any, queues: Iterable[KeyQueue]) -> Any:
+        return original(self, shard, [*queues][:1])
+
+    def hand_off(self: WaiterRegistry, batch: CallBatch, key: bytes, collection: Collection) -> None:
+        pass
+
+    original = patch.set(WaiterRegistry, "_wake_all", wake_all)
+    patch.set(WaiterRegistry, "hand_off", hand_off)
+
+
+@_bug("a node does not tell a new leader of its blocked clients", "a lost wake-up", "groups")
+def waiters_not_registered_again(patch: Patches) -> None:
+    def end_series(self: WaiterFeed) -> None:
+        self._known = set()
+        original(self)
+
+    original = patch.set(WaiterFeed, "_end_series", end_series)
 
 
 @_bug("a retry gets whatever the attempt that it has joined responds", "thesis §6.3", "tests")

@@ -8,7 +8,7 @@
 - `shrink`: reduces a violation to few operations.
 - `counter`: each increment counts exactly once.
 - `sets`: added elements stay.
-- `collections`: Redis queues lose nothing, and Redis hashes are linearizable.
+- `collections`: Redis queues and consumer groups lose nothing, and Redis hashes are linearizable.
 - `admin`: flushes, drops, conversions, backups and access control do what they promise.
 - `bank`: transfers keep the total.
 - `sessions`: a retried write takes effect once.

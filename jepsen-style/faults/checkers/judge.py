@@ -7,6 +7,7 @@ from faults.checkers.admin.access import check_access
 from faults.checkers.admin.databases import COMMANDS, check_database
 from faults.checkers.bank import check_bank
 from faults.checkers.client_cache import check_cache_use
+from faults.checkers.collections.consumer_groups import check_consumer_groups
 from faults.checkers.collections.hashes import check_hashes
 from faults.checkers.collections.queues import check_queues
 from faults.checkers.collections.replies import check_replies
@@ -56,6 +57,8 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
         return [*verdicts, check_leases(history)]
     if any(op.op == "lock" for op in history):
         return [*verdicts, check_locks(history)]
+    if any(op.op == "snapshot" and "/" in op.key for op in history):
+        return [*verdicts, check_replies(history), check_consumer_groups(history)]
     if any(op.op == "push" for op in history):
         return [*verdicts, check_replies(history), check_queues(history)]
     if any(op.op in ("hset", "hincrby") for op in history):

@@ -4,5 +4,6 @@ simulator in simulated time, so both send the same commands and are judged by th
 - `scenario`: the base class of scenarios.
 - `exchange`: one operation, as the bytes that a client sends and receives.
 - `queues`: lists that serve as job queues.
+- `consumer_groups`: streams that serve as job queues.
 - `hashes`: hashes of many pages.
 """

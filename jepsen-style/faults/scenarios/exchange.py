@@ -38,6 +38,8 @@ class Exchange:
     way: str
     """The commands by which the operation is done, for people."""
     steps: Steps
+    is_atomic: bool = True
+    """Whether a refused command means that no command has taken effect."""
     status: Status | None = None
     result: Json = None
     extra: dict[str, Json] = field(default_factory=dict)
@@ -66,7 +68,7 @@ class Exchange:
                 code = error.partition(" ")[0]
                 if code not in STATUS_OF_ERROR:
                     raise UnexpectedReply(error)
-                self.end(STATUS_OF_ERROR[code], code)
+                self.end(STATUS_OF_ERROR[code] if self.is_atomic else "info", code)
                 return b""
             return self._pack(self.steps.send(self._replies))
         except StopIteration as done:

@@ -7,8 +7,8 @@ from random import Random
 from faults.checkers import Verdict
 from faults.checkers.collections.queues import DONE, WAITING, WORKING, check_queues, count_pop_losses
 from faults.checkers.collections.replies import check_replies
-from faults.history import Op
-from faults.scenarios.exchange import Aborted, Command, Exchange, Steps, multi
+from faults.history import Json, Op
+from faults.scenarios.exchange import Aborted, Command, Exchange, Steps, UnexpectedReply, multi
 from faults.scenarios.scenario import Scenario, decode_value, encode_value
 
 WORKING_LISTS = (f"{WORKING}0", f"{WORKING}1")
@@ -16,6 +16,8 @@ LISTS = (WAITING, *WORKING_LISTS, DONE)
 OPS_PER_QUEUE = 240
 """How often a queue is used before a new one replaces it. This keeps its snapshots small."""
 BLOCK_SECONDS = (0.05, 0.2, 0.5)
+HANDOFF_SHARE = 0.3
+HANDOFFS = "pipelines whose element went to a blocked client"
 RECENT_POPS = 8
 """Producers push to the queues of this many latest pops, most of which are still blocked."""
 
@@ -23,7 +25,8 @@ RECENT_POPS = 8
 class ReliableQueues(Scenario):
     """Producers push elements, and consumers move them to a working list and on to a list of finished ones.
 
-    A queue first grows, so that its pages split. Then it drains, so that they merge and consumers block.
+    A queue first grows, so that its pages split. Then it drains, so that they merge and consumers block. Beside it
+    there is a queue that stays empty, whose pushes mostly find a blocked consumer.
     """
 
     def __init__(self, random: Random) -> None:
@@ -32,6 +35,8 @@ class ReliableQueues(Scenario):
 
     def draw(self, client: int) -> Exchange:
         number, age = divmod(self._drawn, OPS_PER_QUEUE)
+        if self.random.random() < HANDOFF_SHARE:
+            return self._hand_off(f"h{number}")
         self._drawn += 1
         key, luck = f"q{number}", self.random.random()
         self.keys[key] = None
@@ -50,11 +55,26 @@ class ReliableQueues(Scenario):
         steps = _move(way, moves, self.random.choice(BLOCK_SECONDS))
         return Exchange("move", key, hops, way, steps, extra={"blocks": way in ("BLMOVE", "BRPOPLPUSH")})
 
+    def _hand_off(self, key: str) -> Exchange:
+        """Returns a move that blocks, or a pipeline that pushes an element and tries to move it at once."""
+        self.keys[key] = None
+        target = self.random.choice(WORKING_LISTS)
+        move: Command = ("LMOVE", f"{key}:{WAITING}", f"{key}:{target}", "RIGHT", "LEFT")
+        if self.random.random() < 0.5:
+            steps = _move("BLMOVE", [move], max(BLOCK_SECONDS))
+            return Exchange("move", key, [(WAITING, target)], "BLMOVE", steps, extra={"blocks": True})
+        element = self.fresh()
+        argument: Json = {"element": element, "target": target}
+        return Exchange("push_move", key, argument, "pipeline", _push_move(move, element), is_atomic=False)
+
     def read(self, key: str) -> Exchange:
         return Exchange("snapshot", key, None, "MULTI", _snapshot(key))
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [check_replies(history), check_queues(history)]
+
+    def count(self, history: Sequence[Op]) -> dict[str, int]:
+        return {HANDOFFS: sum(op.op == "push_move" and op.ok and op.result is None for op in history)}
 
 
 class PoppedQueues(ReliableQueues):
@@ -94,6 +114,20 @@ def _push(scenario: Scenario, key: str, count: int) -> Exchange:
         return None
 
     return Exchange("push", key, {"side": side, "elements": elements}, way, steps())
+
+
+def _push_move(move: Command, element: int) -> Steps:
+    """Pushes and moves in one pipeline, between increments that show whether its commands ran once and in order.
+
+    If the push wakes a blocked client, the leader ends the pipeline before the move, and the node sends the rest again.
+    """
+    waiting, count = move[1], ("INCR", f"count{element}")
+    replies = yield [count, ("LPUSH", waiting, encode_value(element)), count, move, count, ("LRANGE", waiting, 0, -1)]
+    if replies[::2] != [1, 2, 3]:
+        raise UnexpectedReply(f"a pipeline has counted {replies[::2]}")
+    if replies[3] is None and encode_value(element) in replies[5]:
+        raise UnexpectedReply("a move has overtaken the push before it")
+    return decode_value(replies[3])
 
 
 def _move(way: str, moves: list[Command], block_seconds: float) -> Steps:

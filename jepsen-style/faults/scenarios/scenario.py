@@ -1,8 +1,9 @@
 """The base class of scenarios, and the values that they store."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from random import Random
+from typing import TypeAlias
 
 from faults.checkers import Verdict
 from faults.history import Op
@@ -11,6 +12,12 @@ from faults.scenarios.exchange import Exchange, UnexpectedReply
 PADDING_BYTES = (10, 60, 150, 300, 300, 600, 1_500)
 """The sizes of values. A page of a collection holds about 1 KiB, so a few values split a page, and some fill one
 alone.
+"""
+SCRIPT_PAUSE_MS = 100
+
+ClientScript: TypeAlias = Iterator[Exchange | None]
+"""The operations of one client, which waits for each without a timeout. It pauses for `SCRIPT_PAUSE_MS` at a None, and
+after an operation that has not succeeded.
 """
 
 
@@ -21,6 +28,8 @@ class Scenario(ABC):
         self.random = random
         self.keys: dict[str, None] = {}
         """The names of all objects that were ever used, oldest first."""
+        self.have_faults_ended = False
+        """Set once the cluster is healthy again, and only `scripts` still run."""
         self._values = 0
 
     @abstractmethod
@@ -34,6 +43,12 @@ class Scenario(ABC):
     @abstractmethod
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         """Returns the verdicts of all checkers that apply to this scenario."""
+
+    def scripts(self) -> list[ClientScript]:
+        """Returns the scripts of further clients, which outlast the faults. When the first script ends, the other clients
+        hang up, and the final reads begin.
+        """
+        return []
 
     def count(self, history: Sequence[Op]) -> dict[str, int]:
         """Returns the figures that the scenario measures, by name."""

@@ -1,6 +1,8 @@
 """Workloads on Redis collections. `faults.scenarios` says what the clients do, and this module sends it to real nodes."""
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 from typing import ClassVar
@@ -8,10 +10,11 @@ from typing import ClassVar
 from faults.checkers import Verdict
 from faults.clients import Client, Outcome
 from faults.history import Op
+from faults.scenarios.consumer_groups import ConsumerGroups
 from faults.scenarios.hashes import Hashes
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
-from faults.scenarios.scenario import Scenario
-from faults.workloads.workload import Workload, pause_unless, until_answered
+from faults.scenarios.scenario import SCRIPT_PAUSE_MS, ClientScript, Scenario
+from faults.workloads.workload import FINAL_SECONDS, Workload, pause_unless, until_answered
 
 
 class ScenarioWorkload(Workload):
@@ -23,6 +26,21 @@ class ScenarioWorkload(Workload):
     def __init__(self, random: Random) -> None:
         super().__init__(random)
         self._scenario = self.scenario_type(random)
+        self._scripted: dict[Client, asyncio.Task[None]] = {}
+        """The clients that follow the scenario's scripts, each with its task."""
+
+    @asynccontextmanager
+    async def outlasting(self, new_client: Callable[[str], Client]) -> AsyncIterator[None]:
+        async with asyncio.TaskGroup() as tasks:
+            for number, script in enumerate(self._scenario.scripts()):
+                client = new_client(f"script {number}")
+                self._scripted[client] = tasks.create_task(_follow(client, script), name=f"script {number}")
+            yield
+            self._hang_up()
+
+    def _hang_up(self) -> None:
+        for client in self._scripted:
+            client.hang_up()
 
     async def step(self, client: Client) -> None:
         await pause_unless(await client.attempt_exchange(self._scenario.draw(client.number)))
@@ -31,6 +49,10 @@ class ScenarioWorkload(Workload):
         return await client.attempt_exchange(self._scenario.read(key))
 
     async def finish(self, client: Client) -> None:
+        self._scenario.have_faults_ended = True
+        if tasks := [*self._scripted.values()]:
+            await asyncio.wait_for(asyncio.shield(tasks[0]), FINAL_SECONDS)
+            self._hang_up()
         for key in self._scenario.keys:
             await until_answered(partial(self.read, client, key))
 
@@ -39,6 +61,14 @@ class ScenarioWorkload(Workload):
 
     def count(self, history: Sequence[Op]) -> Mapping[str, int]:
         return self._scenario.count(history)
+
+
+async def _follow(client: Client, script: ClientScript) -> None:
+    for exchange in script:
+        if client.has_hung_up:
+            return
+        if exchange is None or not (await client.attempt_exchange(exchange, timeout_seconds=None)).ok:
+            await asyncio.sleep(SCRIPT_PAUSE_MS / 1000)
 
 
 class RedisQueues(ScenarioWorkload):
@@ -51,6 +81,12 @@ class RedisPops(ScenarioWorkload):
     """A workload of job queues whose consumers use BRPOP. It counts the elements that they lose, by cause."""
 
     scenario_type = PoppedQueues
+
+
+class RedisConsumerGroups(ScenarioWorkload):
+    """A workload of streams with two consumer groups, which must lose no entry and miss no wake-up."""
+
+    scenario_type = ConsumerGroups
 
 
 class RedisHashes(ScenarioWorkload):

@@ -65,6 +65,10 @@ class Workload(ABC):
         """Sets up the workload's data before the first fault."""
         return
 
+    def outlasting(self, new_client: Callable[[str], Client]) -> AbstractAsyncContextManager[None]:
+        """Returns a context manager that runs further clients, from before the first fault until after `finish`."""
+        return nullcontext()
+
     def background(self, context: NemesisContext) -> AbstractAsyncContextManager[None]:
         """Returns a context manager that runs the workload's own processes and tasks for as long as the clients work."""
         return nullcontext()

@@ -1,4 +1,4 @@
-"""The checkers of queues and hashes, on histories that are right, or wrong in one way each."""
+"""The checkers of queues, consumer groups and hashes, on histories that are right, or wrong in one way each."""
 
 from dataclasses import replace
 from random import Random
@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from faults.checkers import combine, judge
+from faults.checkers.collections.consumer_groups import POLLS_MAX
 from faults.checkers.collections.queues import CONNECTION, LOST, OWN_NODE, count_pop_losses
 from faults.history import Json, Op, Status
 from faults.scenarios.queues import PoppedQueues
@@ -48,6 +49,32 @@ def lists(**elements: list[int]) -> Op:
     return step("snapshot", None, elements)
 
 
+def push_move(element: int, moved: int | None, status: Status = "ok") -> Op:
+    return step("push_move", {"element": element, "target": "working0"}, moved, status)
+
+
+def deliver(element: int | None, status: Status = "ok", group: str = "a") -> Op:
+    return replace(step("move", [("waiting", "working")], [element], status, blocks=True), key=f"x/{group}")
+
+
+def ack(element: int, count: int = 1, status: Status = "ok") -> Op:
+    return replace(step("ack", [element], [count], status), key="x/a")
+
+
+def reread(*elements: int) -> Op:
+    return replace(step("reread", None, elements), key="x/a")
+
+
+def entries(group: str = "a", **elements: list[int]) -> Op:
+    return replace(lists(**elements), key=f"x/{group}")
+
+
+def blocked_during(polls: int, **lags: int) -> list[Op]:
+    """Returns a history in which a consumer of group `a` is blocked while `polls` polls return `lags`."""
+    history = in_turn(deliver(None, "info"), *[step("lag", None, lags)] * polls, entries())
+    return [replace(history[0], end_ns=history[-1].start_ns), *history[1:]]
+
+
 def hset(value: int | None, status: Status = "ok", **more: Json) -> Op:
     return step("hset", {"group": "g", "value": value, **more}, status=status)
 
@@ -71,6 +98,11 @@ def hget(*values: int | None) -> Op:
         in_turn(push(1), [move(TAKE, 1), push(2, side="right")], lists(waiting=[2], working0=[1])),
         in_turn(push(1, 2), pop(1), unknown_pop(OWN_NODE), lists()),
         in_turn(push(1), step("pop", None, blocks=True), lists(waiting=[1])),
+        in_turn(push(1), push_move(2, 1), push_move(3, None, "info"), lists(waiting=[3], working0=[2, 1])),
+        in_turn(push(1, 2), deliver(1), deliver(1, group="b"), deliver(2), ack(2), entries(working=[1], done=[2])),
+        in_turn(push(1), deliver(None, "info"), reread(1), ack(1, status="info"), ack(1, 0), entries(done=[1])),
+        blocked_during(POLLS_MAX - 1, a=1, b=0),
+        blocked_during(POLLS_MAX, a=0, b=1),
         in_turn(hset(1), hget(1, 1), hset(2, "info"), hget(1, 1), hget(2, 2), hset(None), hget(None, None)),
         in_turn(hset(1, expires=True), hget(1, 1), hget(None, None)),
         in_turn(hincrby(status="info"), hincrby(2, 2), hget(2, 2)),
@@ -110,6 +142,19 @@ def test_a_correct_history_passes(history: list[Op]) -> None:
         (in_turn(push(1), unknown_pop("UNCERTAIN"), lists()), "1 is lost"),
         (in_turn(push(1, 2), unknown_pop(OWN_NODE), lists()), "is lost"),
         (in_turn(push(1), pop(1), lists(waiting=[1])), "after it had left"),
+        (in_turn(push(1), push_move(2, 1), lists(waiting=[2, 2], working0=[1])), "2 times"),
+        (in_turn(push(1), push_move(2, 1), lists(working0=[2, 1])), "moved by nobody"),
+        (in_turn(push(1), entries(waiting=[1]), entries("b")), "1 is lost"),
+        (in_turn(push(1), deliver(None, "info"), entries(done=[1])), "nobody has acknowledged"),
+        (in_turn(push(1, 2), deliver(1), deliver(2), ack(2, status="info"), entries(done=[1], working=[2])), "nobody"),
+        (in_turn(push(1), deliver(1), ack(1, 0), entries(done=[1])), "nobody has acknowledged"),
+        (in_turn(push(1), entries(working=[1])), "moved by nobody"),
+        (in_turn(push(1), deliver(1), deliver(1), entries(working=[1])), "from waiting twice"),
+        (in_turn(push(1), push(2), deliver(2), entries(waiting=[1], working=[2])), "2 overtook 1"),
+        (in_turn(push(1), deliver(1), ack(1), ack(1), entries(done=[1])), "from working twice"),
+        (in_turn(push(1), deliver(1), ack(1), reread(1), entries(done=[1])), "after it had left"),
+        (in_turn(deliver(9), entries(working=[9])), "nobody has pushed"),
+        (blocked_during(POLLS_MAX, a=1, b=0), "missed its wake-up"),
         (in_turn(hset(1), [hset(2), hget(1, 2)]), "written together"),
         (in_turn(hset(1), [hset(None), hget(1, None)]), "written together"),
         (in_turn(hset(1), hset(2), hget(1, 1)), "hash: register"),

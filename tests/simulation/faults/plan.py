@@ -1163,7 +1163,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "late copies": _late_copies,
     "short memory": _short_memory,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
-    **{name: partial(_one_feature, feature=name) for name in ("queue", "pop")},
+    **{name: partial(_one_feature, feature=name) for name in ("queue", "pop", "groups")},
 }
 """Short plans that each provoke one situation which independent random faults seldom produce. Each function adds its
 faults to the script, and returns the plan with the settings that they need.

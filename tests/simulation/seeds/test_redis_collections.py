@@ -1,28 +1,36 @@
-"""Redis queues and hashes under all faults of the simulator, and the broken builds that their checkers must catch."""
+"""Redis queues, consumer groups and hashes under all faults of the simulator, and the broken builds that their checkers must catch."""
 
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 
+from faults.scenarios.consumer_groups import WAKE_UPS
+from faults.scenarios.queues import HANDOFFS
+from tests.simulation.faults.plan import targeted
 from tests.simulation.run import run
 from tests.simulation.search import assert_passes_with
 from tests.simulation.workloads.features import REDIS_FEATURES, plan_with
 from tests.simulation.zoo import BUGS, broken
 
 SHORT_SEED = 5
-OPERATIONS = {"queue": "move", "pop": "pop", "hash": "hincrby", "field": "hpersist"}
-"""For each workload, an operation that must succeed."""
+EVENTS = {
+    "queue": {"Redis move: ok", HANDOFFS},
+    "pop": {"Redis pop: ok"},
+    "groups": {"Redis ack: ok", WAKE_UPS},
+    "hash": {"Redis hincrby: ok"},
+    "field": {"Redis hpersist: ok"},
+}
+"""For each workload, what must happen in its runs."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("feature", ["queue", "pop", "hash"])
+@pytest.mark.parametrize("feature", ["queue", "pop", "groups", "hash"])
 def test_collections_keep_their_promises_in_a_short_seed(feature: str) -> None:
     """Redis clients are served amid faults, and their history passes its checkers."""
-    tally = assert_passes_with(
-        {f"Redis {OPERATIONS[feature]}: ok"}, lambda seed: plan_with(seed, feature), first_seed=SHORT_SEED
-    )
+    tally = assert_passes_with(EVENTS[feature], lambda seed: plan_with(seed, feature), first_seed=SHORT_SEED)
     assert "Redis histories that could not be judged" not in tally
 
 
@@ -30,7 +38,7 @@ def test_collections_keep_their_promises_in_a_short_seed(feature: str) -> None:
 @pytest.mark.parametrize("feature", REDIS_FEATURES)
 def test_collections_keep_their_promises(feature: str) -> None:
     """No element is lost or doubled, no field goes back, and no page is orphaned, whatever fails."""
-    assert_passes_with({f"Redis {OPERATIONS[feature]}: ok"}, lambda seed: plan_with(seed, feature), seeds_min=12)
+    assert_passes_with(EVENTS[feature], lambda seed: plan_with(seed, feature), seeds_min=12)
 
 
 @pytest.mark.long
@@ -54,6 +62,7 @@ def test_redis_clients_see_one_history_whatever_the_hash_seed() -> None:
     [
         ("move_in_two_commits", {"queue"}),
         ("retried_pop_applied_twice", {"queue"}),
+        ("cut_pipeline_repeated", {"replies", "queue"}),
         ("commit_ignores_versions", {"hash", "replies", "pages"}),
         ("page_write_lost", {"hash", "replies", "pages"}),
         ("pages_of_two_versions", {"hash", "replies"}),
@@ -67,3 +76,23 @@ def test_broken_collections_are_caught(bug: str, checkers: set[str]) -> None:
         verdicts = (run(seed, plan_with(seed, BUGS[bug].habitat)) for seed in range(1, 30))
         found = next((verdict.problems for verdict in verdicts if verdict.problems), [])
     assert checkers & {problem.kind for problem in found}, found
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "reason"),
+    [
+        ("delivery_not_pending", "nobody has acknowledged it"),
+        ("entry_delivered_twice", "from waiting twice"),
+        ("ack_not_stored", "from working twice|in working after it had left"),
+        ("doubt_reported_as_refusal", "was refused, and has taken effect"),
+        ("one_group_woken", "missed its wake-up"),
+        ("waiters_not_registered_again", "missed its wake-up"),
+    ],
+)
+def test_each_check_of_consumer_groups_catches_its_bug(bug: str, reason: str) -> None:
+    """Each promise of consumer groups has a broken build, for which the checker names that promise."""
+    with broken(bug):
+        problems = (each for seed in range(3, 30) for each in run(seed, targeted(seed, "groups")).problems)
+        assert any(re.search(reason, problem.text) for problem in problems)

@@ -12,7 +12,7 @@ Workloads for one feature, each with its own invariants:
 - `expiry`: keys with a TTL.
 - `leases`: leases and locks.
 - `quotas`: namespaces with a limit on keys.
-- `redis_collections`: queues and hashes, through the Redis server.
+- `redis_collections`: queues, consumer groups and hashes, through the Redis server.
 - `watches`: watchers that stall and resume.
 - `jobs`: the balancer, jobs, and a lost node.
 - `senders`: a client at one node, to which its leader moves.

@@ -17,7 +17,13 @@ from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
-from tests.simulation.workloads.redis_collections import FieldWorkload, HashWorkload, PopWorkload, QueueWorkload
+from tests.simulation.workloads.redis_collections import (
+    FieldWorkload,
+    GroupWorkload,
+    HashWorkload,
+    PopWorkload,
+    QueueWorkload,
+)
 from tests.simulation.workloads.replica_count import ReplicaCountWorkload
 from tests.simulation.workloads.senders import SenderWorkload
 from tests.simulation.workloads.splits import SplitWorkload
@@ -37,6 +43,7 @@ SHARE = 0.4
 REDIS_FEATURES: dict[str, type[Feature]] = {
     "queue": QueueWorkload,
     "pop": PopWorkload,
+    "groups": GroupWorkload,
     "hash": HashWorkload,
     "field": FieldWorkload,
 }
@@ -72,9 +79,7 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:
-        drawn.append(
-            redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload, FieldWorkload])
-        )
+        drawn.append(redis.choice([*[QueueWorkload, HashWorkload, GroupWorkload] * 2, PopWorkload, FieldWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
 
 

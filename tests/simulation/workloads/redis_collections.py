@@ -1,6 +1,7 @@
 """Redis clients that run the scenarios of the fault suite (`faults.scenarios`) against the simulated nodes.
 
 queue               an element is lost, doubled, invented, moved by nobody, or out of order
+groups              a consumer group loses or repeats an entry, an XACK is undone, or a consumer misses its wake-up
 hash                a field is not linearizable, an increment counts twice, or a read shows a part of a write
 field               a field of a hash expires early, comes back, expires although it has lost its TTL, or is never removed
 replies             an error that no fault explains, or a value that nobody has written
@@ -12,17 +13,18 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from faults.checkers.collections.queues import CONNECTION, OWN_NODE
 from faults.checkers.collections.replies import check_replies
 from faults.checkers.verdict import Verdict, ok, violation
 from faults.history import Op
+from faults.scenarios.consumer_groups import ConsumerGroups
 from faults.scenarios.exchange import Command, Exchange, Steps
 from faults.scenarios.hashes import Hashes
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
-from faults.scenarios.scenario import Scenario
+from faults.scenarios.scenario import SCRIPT_PAUSE_MS, ClientScript, Scenario
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.statemachine.machine import StateMachine
@@ -56,7 +58,11 @@ class ScenarioWorkload(Feature):
         self.scenario = self.scenario_type(self.random)
         self.history: list[Op] = []
         self.client_numbers = itertools.count()
-        self._clients = [_RedisClient(self) for _ in range(CLIENTS)]
+        self._clients = [_RedisClient(self, self._on_idle, TIMEOUTS_MS) for _ in range(CLIENTS)]
+        self._scripts: dict[_RedisClient, ClientScript] = {
+            _RedisClient(self, self._follow_later, ()): script for script in self.scenario.scripts()
+        }
+        """The clients that still follow one of the scenario's scripts."""
         self._unread: list[str] | None = None
         """The objects that still need their final read, or None until the clients' other operations have ended."""
         draw = random.Random(f"redis {world.seed}")
@@ -68,10 +74,10 @@ class ScenarioWorkload(Feature):
         )
 
     def start(self) -> None:
-        for client in self._clients:
-            self.on_idle(client, None)
+        for client in (*self._clients, *self._scripts):
+            client.on_idle(client, None)
 
-    def on_idle(self, client: _RedisClient, ended: Exchange | None) -> None:
+    def _on_idle(self, client: _RedisClient, ended: Exchange | None) -> None:
         """Gives its next operation to a client whose operation has ended, or that has found no node."""
         if self._unread is None:
             pause_ns = BURST_NS - self.world.now_ns % BURST_NS + self.random.randrange(BURST_SPREAD_NS)
@@ -88,9 +94,32 @@ class ScenarioWorkload(Feature):
         if not self.stopped:
             client.begin(self.scenario.draw(client.number))
 
+    def _follow_later(self, client: _RedisClient, ended: Exchange | None) -> None:
+        pause_ms = 0 if ended is not None and ended.status == "ok" else SCRIPT_PAUSE_MS
+        self.world.after(pause_ms * NS_PER_MS, lambda: self._follow(client), kind=EventKind.CLIENT)
+
+    def _follow(self, client: _RedisClient) -> None:
+        """Begins the next step of the client's script."""
+        if client not in self._scripts:
+            return
+        for exchange in self._scripts[client]:
+            return self._follow_later(client, None) if exchange is None else client.begin(exchange)
+        if client is next(iter(self._scripts)):
+            self._end_scripts()
+
+    def _end_scripts(self) -> None:
+        clients, self._scripts = self._scripts, {}
+        for client in clients:
+            client.give_up(client.exchange)
+
     def unfinished(self) -> list[str]:
         if any(client.exchange is not None for client in self._clients):
             return ["a Redis client still waits for a reply"]
+        self.scenario.have_faults_ended = True
+        if self._scripts:
+            for client in self._scripts:
+                client.leave_lost_node()
+            return ["a Redis client still follows its script"]
         if self._unread is None:
             self._unread = list(self.scenario.keys)
         self._read_next()
@@ -109,6 +138,9 @@ class ScenarioWorkload(Feature):
             self._clients[0].begin(self.scenario.read(self._unread[0]))
 
     def check(self) -> None:
+        # In a world that cannot heal, operations are still in flight, and may have taken effect.
+        for client in (*self._clients, *self._scripts):
+            client.give_up(client.exchange)
         tally = self.world.checker.tally
         for name, count in self.scenario.count(self.history).items():
             tally[name] = tally.get(name, 0) + count
@@ -132,6 +164,12 @@ class PopWorkload(ScenarioWorkload):
     """Job queues whose consumers use BRPOP, which may lose an element only together with its connection."""
 
     random_stream, scenario_type = "Pops", PoppedQueues
+
+
+class GroupWorkload(ScenarioWorkload):
+    """Streams with two consumer groups, which must lose no entry and miss no wake-up."""
+
+    random_stream, scenario_type = "Groups", ConsumerGroups
 
 
 class HashWorkload(ScenarioWorkload):
@@ -233,7 +271,14 @@ class FieldWorkload(ScenarioWorkload):
 class _RedisClient:
     """Runs one operation at a time, and records it. It keeps its connection as long as its operations succeed."""
 
-    def __init__(self, workload: ScenarioWorkload) -> None:
+    def __init__(
+        self,
+        workload: ScenarioWorkload,
+        on_idle: Callable[[_RedisClient, Exchange | None], None],
+        timeouts_ms: tuple[int, ...],
+    ) -> None:
+        """Each operation draws one of `timeouts_ms`, if there are any."""
+        self.on_idle, self._timeouts_ms = on_idle, timeouts_ms
         self._workload, self._world, self._random = workload, workload.world, workload.random
         self.number = next(workload.client_numbers)
         self.exchange: Exchange | None = None
@@ -249,29 +294,35 @@ class _RedisClient:
         if self._socket is not None and (self._socket.redis.node not in nodes or self._random.random() < 0.05):
             self._hang_up()
         if self._socket is None and not nodes:
-            self._workload.on_idle(self, None)
+            self.on_idle(self, None)
             return
         self._socket = self._socket or SimulatedSocket(self._random.choice(nodes).redis, self._on_data)
         self.exchange, self._start_ns = exchange, world.now_ns
         self._generations = {node.node: node.generation for node in nodes}
         self._socket.send(exchange.begin())
-        world.after(
-            self._random.choice(TIMEOUTS_MS) * NS_PER_MS, lambda: self._give_up(exchange), kind=EventKind.CLIENT
-        )
+        if self._timeouts_ms:
+            timeout_ns = self._random.choice(self._timeouts_ms) * NS_PER_MS
+            world.after(timeout_ns, lambda: self.give_up(exchange), kind=EventKind.CLIENT)
+
+    def leave_lost_node(self) -> None:
+        """Gives up the operation in flight if its node is one that was not healed."""
+        if self._socket is not None and self._socket.redis.node not in self._world.reachable():
+            self.give_up(self.exchange)
 
     def _on_data(self, data: bytes) -> None:
         exchange = self.exchange
         if exchange is None:
             self._hang_up()
         elif not data:
-            self._give_up(exchange)
+            self.give_up(exchange)
         elif more := exchange.receive(data):
             self._socket.send(more)
         elif exchange.status is not None:
             self._end(exchange)
 
-    def _give_up(self, exchange: Exchange) -> None:
-        if exchange is self.exchange:
+    def give_up(self, exchange: Exchange | None) -> None:
+        """Ends `exchange` with an unknown outcome if it is in flight."""
+        if exchange is not None and exchange is self.exchange:
             redis = self._socket.redis
             exchange.end("info", CONNECTION if redis.node.redis is redis else OWN_NODE)
             self._end(exchange)
@@ -288,7 +339,7 @@ class _RedisClient:
             self._hang_up()
         if op.status == "info":
             self.number = next(self._workload.client_numbers)
-        self._workload.on_idle(self, exchange)
+        self.on_idle(self, exchange)
 
     def _hang_up(self) -> None:
         self._socket.hang_up(abruptly=self._random.random() < 0.5)

@@ -4,7 +4,7 @@
                └─► pop
 
 A push adds to either end of `waiting`. Moves and pops take from the right end of a list, and moves add to the left end.
-A snapshot reads all lists at one moment.
+A snapshot reads all lists at one moment. A `push_move` is a push to the left and a move from `waiting` in one pipeline.
 
 Each response that names an element is evidence that the element was in a list at some time during that operation. The
 checks compare such evidence with real time. They need no search, so unknown outcomes cost nothing.
@@ -14,9 +14,9 @@ Caveat: every violation is one of linearizability, but a history that passes is 
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise, permutations
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from faults.checkers.linearizability.calls import NotJudged, by_key, judged_by_key
 from faults.checkers.verdict import Verdict, ok, unknown
@@ -38,7 +38,7 @@ def check_queues(history: Sequence[Op]) -> Verdict:
 
     An element may vanish only by a pop whose reply never reached its client. `count_pop_losses` counts those.
     """
-    verdict = judged_by_key("queue", by_key(history), lambda ops: next(_Queue(ops).findings(), None))
+    verdict = judged_by_key("queue", by_key(history), lambda ops: next(QueueEvidence(ops).findings(), None))
     if verdict is not None:
         return verdict
     answered = Counter(op.op for op in history if op.ok)
@@ -62,7 +62,7 @@ def count_pop_losses(history: Sequence[Op]) -> dict[str, int]:
             elif op.extra.get("died"):
                 counts["BRPOPs in flight: another node died"] += 1
         cause = next((op.extra["reason"] for op in pops if _is_unanswered(op)), "own node lived")
-        counts[f"{LOST}: {cause}"] += _Queue(ops).count_lost()
+        counts[f"{LOST}: {cause}"] += QueueEvidence(ops).count_lost()
     return dict(counts)
 
 
@@ -83,8 +83,12 @@ class _Stay:
 
 
 @dataclass(slots=True)
-class _Queue:
+class QueueEvidence:
     """The operations on one queue, and the evidence that their responses give about each element."""
+
+    operations: ClassVar[tuple[str, ...]] = ("push", "move", "pop", "snapshot")
+    unordered: ClassVar[tuple[str, ...]] = ()
+    """The lists that elements may leave and enter in any order."""
 
     ops: Sequence[Op]
     pushes: dict[int, Op] = field(default_factory=dict)
@@ -95,8 +99,9 @@ class _Queue:
     twice: list[Finding] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        self.ops = [part for op in self.ops for part in _parts(op)]
         for op in self.ops:
-            if op.op not in ("push", "move", "pop", "snapshot"):
+            if op.op not in self.operations:
                 raise NotJudged(f"a queue knows no {op.op!r}")
             if op.op == "push":
                 self._read_push(op)
@@ -151,17 +156,21 @@ class _Queue:
     def _read_hops(self, op: Op) -> None:
         for source, target, element in _hops(op):
             if element is not None:
-                stay = self._saw(element, source, op)
-                if stay.departure is not None:
-                    self.twice.append((f"element {element} was taken from {source} twice", [stay.departure, op]))
-                stay.departure = self._saw(element, target, op).arrival = op
+                self._read_hop(op, source, target, element)
+
+    def _read_hop(self, op: Op, source: str, target: str, element: int) -> None:
+        stay = self._saw(element, source, op)
+        if stay.departure is not None:
+            self.twice.append((f"element {element} was taken from {source} twice", [stay.departure, op]))
+        stay.departure = self._saw(element, target, op).arrival = op
 
     def _read_snapshot(self, op: Op) -> None:
         lists: Any = op.result
         for place, elements in lists.items():
             for element in elements:
                 self._saw(element, place, op)
-            self.ordered |= {(place, right, left): op for left, right in combinations(elements, 2)}
+            if place not in self.unordered:
+                self.ordered |= {(place, right, left): op for left, right in combinations(elements, 2)}
         for element, times in Counter(each for elements in lists.values() for each in elements).items():
             if times > 1:
                 self.twice.append((f"element {element} is in the queue {times} times", [op]))
@@ -230,7 +239,8 @@ class _Queue:
         for element, places in self.stays.items():
             for place, stay in places.items():
                 lists.setdefault(place, {})[element] = stay
-        lists.pop(GONE, None)
+        for place in (GONE, *self.unordered):
+            lists.pop(place, None)
         for place, stays in lists.items():
             for (one, stay), (other, behind) in permutations(stays.items(), 2):
                 shown = self.ordered.get((place, one, other))
@@ -272,6 +282,17 @@ def _hops(op: Op) -> list[tuple[str, str, int | None]]:
     if op.op == "move":
         return [(source, target, result[at] if op.ok else None) for at, (source, target) in enumerate(argument)]
     return []
+
+
+def _parts(op: Op) -> list[Op]:
+    """Returns the push and the move of a `push_move`, and any other operation as it is."""
+    if op.op != "push_move":
+        return [op]
+    argument: Any = op.argument
+    return [
+        replace(op, op="push", argument={"side": "left", "elements": [argument["element"]]}, result=None),
+        replace(op, op="move", argument=[(WAITING, argument["target"])], result=[op.result]),
+    ]
 
 
 def _stage(place: str) -> int:
