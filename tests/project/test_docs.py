@@ -45,6 +45,7 @@ FOLDERS_OF_NAMES = ("raftcache/**", "tests/simulation/**", "tests/framework/fake
 ELSEWHERE = frozenset(
     {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "quarantine/", "boots.json", "addresses.json"}
     | {"task_acks_late", "visibility_timeout", "broker_transport_options", "result_backend_always_retry"}
+    | {"RedisStreamBroker", "RedisStreamSentinelBroker", "min_idle_time", "claim_min_idle_time"}
     | {"visit.rb", "grpc.per_rpc_retry_buffer_size"}
 )
 """Names of others, and of files that are made later."""

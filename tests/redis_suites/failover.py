@@ -1,6 +1,7 @@
-"""Kills each of three nodes in turn while five libraries use them through Sentinel, with TLS and passwords.
+"""Kills each of three nodes in turn while eight libraries use them through Sentinel, with TLS and passwords.
 
-It prints each library's longest pause in seconds, and fails if one exceeds ten after a kill or a clean stop.
+It prints each library's longest pause in seconds, and fails if one exceeds ten after a kill or a clean stop. The
+queues on consumer groups must also finish every job that the server has acknowledged.
 """
 
 import argparse
@@ -12,6 +13,7 @@ import signal
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 import redis
@@ -34,6 +36,7 @@ COMMANDS = {
     "celery": (PYTHON, "failover.py", "celery"),
     "sidekiq": ("ruby", "sidekiq/failover.rb"),
     "bullmq": ("node", "bullmq/failover.mjs"),
+    **{name: (PYTHON, f"stream_queues/with_{name}.py") for name in ("taskiq", "faststream", "pydocket")},
 }
 FAULTS = {"kill": Node.kill, "stop": Node.stop, "hang": Node.pause}
 
@@ -44,6 +47,9 @@ class Program:
     def __init__(self, name: str, process: subprocess.Popen[str]) -> None:
         self.name = name
         self.successes: list[float] = []
+        self.enqueued: list[str] = []
+        """The jobs that it has printed as `enqueued JOB`."""
+        self.finished: list[str] = []
         self._process = process
 
     def read_output(self) -> None:
@@ -51,8 +57,13 @@ class Program:
         with (OUTPUT / f"{self.name}.log").open("w", buffering=1) as log:
             for line in self._process.stdout:
                 log.write(f"{time.monotonic():.2f} {line}")
-                if line == "ok\n":
-                    self.successes.append(time.monotonic())
+                match line.split():
+                    case ["ok"]:
+                        self.successes.append(time.monotonic())
+                    case ["enqueued", job]:
+                        self.enqueued.append(job)
+                    case ["finished", job]:
+                        self.finished.append(job)
 
     def has_succeeded_since(self, moment: float) -> bool:
         return bool(self.successes) and self.successes[-1] > moment
@@ -148,6 +159,17 @@ def measure(cluster: Cluster, programs: list[Program], victim: Node, fault: str)
     return pauses
 
 
+def count_unfinished_jobs(program: Program) -> int:
+    """Waits for the jobs that the program has enqueued so far, prints what became of them, and returns how many never ran."""
+    jobs = set(program.enqueued)
+    with contextlib.suppress(TimeoutError):
+        wait_until(lambda: jobs.issubset(program.finished), "all jobs to finish", GIVE_UP_SECONDS, poll_seconds=0.1)
+    runs = Counter(program.finished)
+    unfinished, repeated = sum(not runs[job] for job in jobs), sum(runs[job] > 1 for job in jobs)
+    print(f"{program.name}: of {len(jobs)} jobs, {unfinished} never ran and {repeated} ran again")
+    return unfinished
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.redis_suites.failover", description=__doc__)
     parser.add_argument("libraries", nargs="*", help=f"default: {' '.join(COMMANDS)}")
@@ -165,14 +187,17 @@ def main() -> None:
         agreed_master(cluster)
         programs = [stack.enter_context(running(name, cluster)) for name in names]
         wait_until(lambda: all(each.successes for each in programs), f"all programs to start; see {OUTPUT}")
-        print(f"{options.fault:<12}", *(f"{name:>9}" for name in names))
+        print(f"{options.fault:<12}", *(f"{name:>10}" for name in names))
         for victim in [*cluster.nodes, None]:
             # The last round hits the master, whichever node that is by then.
             master = agreed_master(cluster)
             pauses = measure(cluster, programs, victim or master, options.fault)
             label = f"{master.name} (master)" if victim in (None, master) else victim.name
-            print(f"{label:<12}", *(f"{pause:9.1f}" for pause in pauses), flush=True)
+            print(f"{label:<12}", *(f"{pause:10.1f}" for pause in pauses), flush=True)
             longest = max(longest, *pauses)
+        unfinished = sum(count_unfinished_jobs(each) for each in programs if each.enqueued)
+    if unfinished:
+        raise SystemExit(f"{unfinished} acknowledged jobs never ran; see the logs in {OUTPUT}")
     if longest > PAUSE_SECONDS_MAX and options.fault != "hang":
         raise SystemExit(f"a library paused for more than {PAUSE_SECONDS_MAX} s; see the logs in {OUTPUT}")
 
