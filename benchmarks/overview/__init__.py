@@ -5,6 +5,7 @@
 - `shard_size`: the cost of a put as one shard grows, and a start after a crash.
 - `redis_port`: GET, SET and a Lua script, beside Valkey.
 - `redis_collections`: commands on hot and on large collections, and pinned beside sharded databases.
+- `consumer_groups`: XREADGROUP and XACK beside BLMOVE and LREM, with few and many pending entries, beside Valkey.
 - `job_queues`: Celery and RQ beside Valkey, also while leaders are killed.
 - `grpc_port`: puts and gets, beside etcd.
 - `network`: both ports with the delays of production, and the round trips of Redis commands.

@@ -30,6 +30,7 @@ from benchmarks.measure.programs import (
     Program,
 )
 from benchmarks.overview import (
+    consumer_groups,
     failover,
     grpc_port,
     job_queues,
@@ -57,6 +58,7 @@ PARTS: dict[str, tuple[Callable[[Sampler, Sequence[Workload]], None], tuple[Prog
     "hot-key": (redis_collections.measure_hot_key, (VALKEY_BENCHMARK,)),
     "pinning": (redis_collections.measure_pinning, (VALKEY_BENCHMARK,)),
     "large": (redis_collections.measure_large, ()),
+    "groups": (consumer_groups.measure, (VALKEY_SERVER,)),
     "jobs": (job_queues.measure_rates, (VALKEY_SERVER, REDIS_LIBRARIES)),
     "kills": (job_queues.measure_losses, (VALKEY_SERVER, REDIS_LIBRARIES, HAPROXY)),
     # It comes last, because the kernel has gigabytes to write and to free after it.

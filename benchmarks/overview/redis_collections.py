@@ -79,14 +79,14 @@ def _add_again(type_name: str, *, lowest: bool = False) -> Callable[[str, Sequen
     add = TYPES[type_name].add
     return lambda key, names, size: [
         command
-        for part in _parts(len(names))
+        for part in parts(len(names))
         for command in add(key, _names(part) if lowest else names[part.start : part.stop])
     ]
 
 
 def _remove_new(command: str) -> Callable[[str, Sequence[str], int], list[Command]]:
     """Returns the `undo` of a command that adds an element beside each name. `command` removes elements."""
-    return lambda key, names, size: [(command, key, *(f"{names[at]}+" for at in part)) for part in _parts(len(names))]
+    return lambda key, names, size: [(command, key, *(f"{names[at]}+" for at in part)) for part in parts(len(names))]
 
 
 COMMANDS = {
@@ -110,7 +110,7 @@ COMMANDS = {
 }
 
 
-def _parts(count: int) -> list[range]:
+def parts(count: int) -> list[range]:
     """Returns the numbers below `count` in parts of `ELEMENTS_PER_COMMAND`."""
     return [range(first, min(first + ELEMENTS_PER_COMMAND, count)) for first in range(0, count, ELEMENTS_PER_COMMAND)]
 
@@ -136,7 +136,7 @@ def _cluster(sampler: Sampler) -> Iterator[tuple[Raftcache, RedisEndpoint]]:
         yield ours, ours.redis_endpoint()
 
 
-def _run(endpoint: RedisEndpoint, commands: Sequence[Command]) -> list[object]:
+def run_atomically(endpoint: RedisEndpoint, commands: Sequence[Command]) -> list[object]:
     """Runs the commands as one transaction, and returns their replies."""
     with endpoint.client() as client, client.pipeline() as transaction:
         for command in commands:
@@ -179,10 +179,10 @@ def measure_hot_key(sampler: Sampler, workloads: Sequence[Workload]) -> None:
     with _cluster(sampler) as (_, endpoint):
         sets = RedisLoad(endpoint, workload, PINNED)
         sets.prepare()
-        for part in _parts(workload.keys):
+        for part in parts(workload.keys):
             names = [f"{number:012d}" for number in part]
             fields = (word for name in names for word in (name, "v" * workload.value_bytes))
-            _run(endpoint, [("HSET", "hash", *fields), ("ZADD", "sorted set", *_twice(names))])
+            run_atomically(endpoint, [("HSET", "hash", *fields), ("ZADD", "sorted set", *_twice(names))])
         refill = partial(_refill_list, endpoint, workload, HOT_LIST_ELEMENTS // (10 if sampler.smoke else 1))
         contenders = {
             name: Contender(endpoint.processes, partial(_sample_hot_key, endpoint, workload, command), refill)
@@ -210,7 +210,7 @@ def _sample_hot_key(endpoint: RedisEndpoint, workload: Workload, command: Sequen
         return measurement
     measurement.operations = round(report.per_second * workload.seconds)
     measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
-    if _run(endpoint, [("EXISTS", command[1])]) != [1]:
+    if run_atomically(endpoint, [("EXISTS", command[1])]) != [1]:
         measurement.problems.append("the collection ran empty")
     return measurement
 
@@ -226,14 +226,14 @@ class FilledCollection:
         self._endpoint, self._type = endpoint, TYPES[type_name]
         self._undo: list[Command] = []
         """The commands that take back the changes of the last sample."""
-        for part in _parts(size):
-            _run(endpoint, self._type.add(self.key, _names(part)))
+        for part in parts(size):
+            run_atomically(endpoint, self._type.add(self.key, _names(part)))
 
     def restore(self) -> None:
         """Takes back the changes of the last sample. Raises: `RuntimeError` if the size is then not as it was."""
         while self._undo:
-            _run(self._endpoint, [self._undo.pop()])
-        (length,) = _run(self._endpoint, [(self._type.length_command, self.key)])
+            run_atomically(self._endpoint, [self._undo.pop()])
+        (length,) = run_atomically(self._endpoint, [(self._type.length_command, self.key)])
         if length != self.size:
             raise RuntimeError(f"the {self.key} has {length} elements")
 
@@ -247,7 +247,7 @@ class FilledCollection:
         with contextlib.ExitStack() as stack:
             clients = [stack.enter_context(self._endpoint.client()) for _ in range(workload.clients)]
             connections = [client.connection_pool.get_connection() for client in clients]
-            with _measuring(self._endpoint, measurement):
+            with measuring(self._endpoint, measurement):
                 for first in range(0, count, workload.clients):
                     sending = list(zip(connections, names[first:], strict=False))
                     for connection, name in sending:
@@ -260,7 +260,7 @@ class FilledCollection:
 
 
 @contextlib.contextmanager
-def _measuring(endpoint: RedisEndpoint, measurement: Measurement) -> Iterator[None]:
+def measuring(endpoint: RedisEndpoint, measurement: Measurement) -> Iterator[None]:
     """Writes the duration of the block, and the CPU time of the nodes and of this process, into `measurement`."""
     meter = CpuMeter(endpoint.processes, "")
     meter.begin()
@@ -304,7 +304,7 @@ def _read_all(ours: Raftcache, endpoint: RedisEndpoint, fields: FilledCollection
     """Reads a whole hash with HGETALL, and notes the elections and the longest event loop lag of all nodes."""
     measurement, before = Measurement("", "redis-py", "", 1, 0, 1), lag.scrape(ours)
     try:
-        with endpoint.client() as client, _measuring(endpoint, measurement):
+        with endpoint.client() as client, measuring(endpoint, measurement):
             found = len(client.hgetall(fields.key))
         if found != fields.size:
             measurement.problems.append(f"HGETALL returned {found} fields")
@@ -327,7 +327,7 @@ def _delete(endpoint: RedisEndpoint, type_name: str, collection: FilledCollectio
     measurement = Measurement("delete", "redis-py", type_name, 1, 1, 1)
     with endpoint.client() as client:
         client.ping()
-        with _measuring(endpoint, measurement):
+        with measuring(endpoint, measurement):
             if not client.delete(collection.key):
                 measurement.problems.append("DEL found no key")
     show(measurement)

@@ -18,7 +18,12 @@ from benchmarks.overview.workloads import (
     BY_NAME,
     ETCD,
     FEW,
+    FEW_PENDING,
+    FEW_PENDING_ENTRIES,
+    GROUP_QUEUE,
+    LIST_QUEUE,
     MANY,
+    MANY_PENDING,
     NO_DEADLINE,
     ON_ONE_ELEMENT,
     ONE_SHARD,
@@ -237,6 +242,14 @@ COLLECTION_TARGETS = (
         for each in ON_ONE_ELEMENT
     ),
     _at_most(f"elections during HGETALL of {MANY}", "hgetall", _total("elections", RAFTCACHE), "", 0),
+    _at_least(f"{GROUP_QUEUE}, over {LIST_QUEUE}", "group-jobs", _times(LIST_QUEUE, ours=GROUP_QUEUE), "", 0.5),
+    _at_most(
+        f"CPU time of {GROUP_QUEUE}, {MANY_PENDING} over {FEW_PENDING_ENTRIES:,}",
+        "group-pending",
+        _times(FEW_PENDING, cpu_us, MANY_PENDING),
+        "",
+        2,
+    ),
     _at_least("GET, pinned over sharded", "pinned-get", _times(SHARDED, ours=PINNED), "", 0.9),
     _at_least("SET, pinned over sharded", "pinned-set", _times(SHARDED, ours=PINNED), "", 0.9),
     _at_most(

@@ -24,6 +24,12 @@ PINNED, SHARDED = "pinned", "sharded"
 FEW_ELEMENTS, MANY_ELEMENTS = 10_000, 1_000_000
 FEW, MANY = f"{FEW_ELEMENTS:,} elements", f"{MANY_ELEMENTS:,} elements"
 """Two collections in one cluster, which are compared like two systems."""
+GROUP_QUEUE, LIST_QUEUE = "XREADGROUP and XACK", "BLMOVE and LREM"
+FEW_PENDING_ENTRIES = 1_000
+FEW_PENDING, MANY_PENDING = f"{FEW_PENDING_ENTRIES:,} pending entries", f"{MANY_ELEMENTS:,} pending entries"
+"""Four queues in one cluster, which are compared like systems."""
+ON_VALKEY = f", {REPLICATED}"
+"""The suffix for such a queue on Valkey."""
 SURVIVOR = "raftcache, clients at a node that survives"
 ANY_NODE = "raftcache, clients at all nodes through HAProxy"
 SENTINEL = "replicated Valkey with Sentinel"
@@ -77,6 +83,11 @@ def _script(name: str, title: str, keys: int) -> Workload:
 
 def _on_one_element(command: str) -> Workload:
     return Workload(command.lower(), "large", command, command, (MANY, FEW), 50, keys=MANY_ELEMENTS)
+
+
+def _queues(name: str, title: str, *queues: str) -> Workload:
+    systems = (*queues, *(queue + ON_VALKEY for queue in queues))
+    return Workload(name, "groups", title, "job", systems, 50, keys=MANY_ELEMENTS)
 
 
 def _delayed_grpc(operation: str, calls: int) -> Workload:
@@ -155,6 +166,8 @@ COLLECTIONS = (
     *ON_ONE_ELEMENT,
     Workload("hgetall", "large", "HGETALL", "HGETALL", keys=MANY_ELEMENTS),
     Workload("delete", "large", "DEL", "DEL", keys=MANY_ELEMENTS),
+    _queues("group-jobs", "a consumer group and a list", GROUP_QUEUE, LIST_QUEUE),
+    _queues("group-pending", "a consumer group with pending entries", MANY_PENDING, FEW_PENDING),
     Workload("celery", "jobs", "Celery", "celery", (RAFTCACHE, REPLICATED), keys=300),
     Workload("rq", "jobs", "RQ", "rq", (RAFTCACHE, REPLICATED), keys=60),
     Workload("celery-kills", "kills", "Celery", "celery", (SURVIVOR, ANY_NODE, SENTINEL)),

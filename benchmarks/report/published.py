@@ -41,6 +41,7 @@ from benchmarks.overview.workloads import (
     HOT_COMMANDS,
     MANY,
     ON_ONE_ELEMENT,
+    ON_VALKEY,
     OVERVIEW,
     PINNED,
     RAFTCACHE,
@@ -187,6 +188,17 @@ def elements_table(found: Results) -> str:
         for name, result in _valid(found, *(each.name for each in ON_ONE_ELEMENT))
     ]
     return _table(("CPU time, pinned database", FEW, MANY, "ratio"), rows)
+
+
+def groups_table(found: Results) -> str:
+    """Returns the table of the rate and CPU time of jobs in consumer groups and in a list, beside Valkey."""
+    rows = [
+        (queue, _rate_and_cpu(result, queue), _rate_and_cpu(result, queue + ON_VALKEY))
+        for name, result in _valid(found, "group-jobs", "group-pending")
+        for queue in BY_NAME[name].systems
+        if not queue.endswith(ON_VALKEY)
+    ]
+    return _table(("jobs per second, 50 workers", RAFTCACHE, REPLICATED), rows)
 
 
 def whole_collections_table(found: Results) -> str:
@@ -382,6 +394,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "elements": elements_table,
     "whole_collections": whole_collections_table,
     "pinning": pinning_table,
+    "groups": groups_table,
     "jobs": jobs_table,
     "kills": kills_table,
     "targets": targets_table,

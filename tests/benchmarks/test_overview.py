@@ -230,6 +230,8 @@ def test_the_targets_for_collections_divide_the_right_figures() -> None:
     """Hot keys are judged by their rate over SET's, sizes by CPU time, and losses where the client's node survives."""
     assert [(0.5, MET), (1, MET), (1, MET), (1, MET)] == verdicts(whole_run(), "hot-writes")
     assert [(2, MET)] == verdicts(whole_run(), "zrank")
+    assert [(0.5, MET)] == verdicts(whole_run(), "group-jobs")
+    assert [(2, MET)] == verdicts(whole_run(), "group-pending")
     assert [(0.5, MISSED)] == verdicts(whole_run(), "pinned-get")
     assert [(0, MET)] == verdicts(whole_run(), "celery-kills")
 
