@@ -5,6 +5,7 @@ so its time budgets are budgets of calls. All limits and the sizes of steps are 
 bounds. The largest calls take many times `CALLS_MAX` in all, so a command that does not pause fails.
 """
 
+import gc
 import re
 import sys
 import tracemalloc
@@ -43,6 +44,7 @@ from tests.framework.costs.redis_commands import (
     encoded_for_listener,
     in_script,
     loads_of,
+    restore_loads,
 )
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire
 
@@ -190,6 +192,7 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
     reader = send(servers, load.encoded(), cluster_port=load.cluster_port)
     scheduler.step = step
     tracemalloc.start()
+    gc.disable()  # Under a profiler, the collector of Python 3.11.2 crashes on a generator that runs within another.
     try:
         servers.until(reader.is_done)
         for each in [reader, *others]:
@@ -201,6 +204,7 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
             on_disk = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/framework/fakes/*")])
             cost.memory_bytes -= sum(each.size for each in on_disk.traces)
     finally:
+        gc.enable()
         tracemalloc.stop()
         del scheduler.step
     server = servers.by_node[servers.nodes[1]]
@@ -334,6 +338,13 @@ def test_every_line_is_a_valid_command_on_its_collections() -> None:
 def test_commands_together_are_done_in_short_steps_and_little_memory(servers: RedisServers) -> None:
     """Commands whose costs multiply, such as patterns and events, stay within the bounds together."""
     assert {} == too_costly(servers, combined_loads(SIZES))
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+def test_the_costliest_payloads_are_restored_in_short_steps_and_little_memory(servers: RedisServers) -> None:
+    """That holds for very many elements, and for payloads that grow 80-fold when they are decompressed."""
+    assert {} == too_costly(servers, restore_loads(SIZES))
 
 
 @pytest.mark.long

@@ -1,5 +1,5 @@
 """Coverage-guided fuzzing of the code that a peer's bytes reach first: HTTP/2 with HPACK, gRPC's messages, the gRPC
-server above them, the Redis parser, and the private formats.
+server above them, the Redis parser, RDB, and the private formats.
 
     make fuzz MINUTES=60 ─► __main__ ─► for each target: atheris ─► Target.run(data)
     make test ────────────► test_fuzz ─► the committed corpus ────► Target.run(data)
@@ -18,7 +18,7 @@ The targets:
 - `on_hpack`: HPACK and its Huffman code against the `hpack` library.
 - `on_grpc`: gRPC's messages, request headers and statuses.
 - `on_server`: the whole gRPC server with two clients, without sockets.
-- `on_resp`: the Redis protocol parser.
+- `on_redis`: the Redis protocol parser, and the values and files of RDB.
 - `on_formats`: every format that is declared with `raftcache.formats`.
 
 The tools:

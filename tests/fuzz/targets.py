@@ -10,7 +10,7 @@ from tests.fuzz.on_frames import mutate_frames, run_frames
 from tests.fuzz.on_grpc import run_grpc
 from tests.fuzz.on_hpack import run_hpack, run_huffman
 from tests.fuzz.on_peer import run_peer
-from tests.fuzz.on_resp import RESP_SEEDS, run_resp
+from tests.fuzz.on_redis import RESP_SEEDS, run_rdb, run_resp
 from tests.fuzz.on_responses import SEEDS, mutate_responses, run_responses
 from tests.fuzz.on_server import run_server
 
@@ -55,5 +55,6 @@ TARGETS: Final = {
     "peer": Target(run_peer, 402),
     "server": Target(run_server, 600),
     "resp": Target(run_resp, 200, RESP_SEEDS),
+    "rdb": Target(run_rdb, 1_024),
     "formats": Target(run_formats, 400, FORMAT_SEEDS),
 }

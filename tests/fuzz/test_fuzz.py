@@ -13,6 +13,7 @@ from raftcache import formats
 from raftcache.gateway.grpc.server import http2_calls
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.protocol import parser
+from raftcache.gateway.redis.rdb import streams
 from raftcache.net.http2 import frames, grpc_timeout, grpc_wire, hpack, huffman, sender
 from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.errors import HpackError
@@ -192,6 +193,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
+    "any item is a number": ("rdb", streams, "parse_number", int),
     "errors of msgspec as they are": ("formats", formats, "_DECODE_ERRORS", ()),
     "an encoder that drops the messages": ("formats", SECTION, "encode", lambda messages: encode_head(0)),
 }

@@ -26,7 +26,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import lists, sets, sort
+from raftcache.gateway.redis.commands.collections import dump, lists, sets, sort
 from raftcache.gateway.redis.commands.collections.geo import positions, search
 from raftcache.gateway.redis.commands.collections.hashes import fields, ttls
 from raftcache.gateway.redis.commands.collections.hashes.expirer import FieldExpirer
@@ -101,6 +101,7 @@ class RedisServer:
             *bitmaps.COMMANDS,
             *hyperloglog.COMMANDS,
             *keys.COMMANDS,
+            *dump.COMMANDS,
             *fields.COMMANDS,
             *ttls.COMMANDS,
             *lists.COMMANDS,

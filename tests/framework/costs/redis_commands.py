@@ -14,6 +14,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import hiredis
+import lzf
+
+from raftcache.gateway.redis.rdb.encoding import encode_length, seal_payload
+from raftcache.gateway.redis.rdb.parts import ConsumerState, GroupState, PendingState, StreamMetadata, into_parts
+from raftcache.gateway.redis.rdb.values import dump_collection, dump_string
 
 Command = list[bytes]
 
@@ -204,6 +209,9 @@ TEMPLATES = {
     "rename": "key {t}other",
     "renamenx": "key {t}other",
     "copy": "key {t}other [REPLACE]...",
+    "dump": "key",
+    "restore": "{t}other 0 payload [REPLACE]...",
+    "restore-asking": "{t}other 0 payload REPLACE",
     "memory|usage": "key [SAMPLES 0]...",
     "object|encoding": "key",
     "object|refcount": "key",
@@ -487,6 +495,26 @@ def delete_loads(sizes: Sizes) -> Iterator[Load]:
     )
 
 
+def restore_loads(sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads with payloads of very many elements, and with those that grow most when they are decompressed."""
+    ids = [b"%d-0" % number for number in range(1, sizes.call_keys)]
+    group = GroupState(b"g", b"0-0", 0, [ConsumerState(b"c", 0, 0)], [PendingState(each, b"c", 0, 1) for each in ids])
+    state = StreamMetadata(ids[-1], groups=[group])
+    collections = {
+        "zset": into_parts(b"", "zset", ([each, b"1"] for each in ids)),
+        "hash": into_parts(b"", "hash", ([each, b"", b"4000000000000"] for each in ids)),
+        "stream": into_parts(b"", "stream", ([each, b"f", b"v"] for each in ids), lambda: state),
+    }
+    payloads = {name: dump_collection(name, parts, has_ttls=name == "hash") for name, parts in collections.items()}
+    for name, item in {"empty elements": b"\x80\x01", "long elements": b"\xbf" + bytes(63) + b"\x40"}.items():
+        node = bytes(6) + item * (sizes.argument_bytes // 2 // len(item)) + b"\xff"
+        packed = lzf.compress(node)
+        compressed = b"\x02\xc3" + encode_length(len(packed)) + encode_length(len(node)) + packed
+        payloads[f"compressed {name}"] = seal_payload(b"\x12\x28" + compressed * 40, 10)
+    for name, payload in payloads.items():
+        yield Load(f"restore: {name}", [[b"RESTORE", b"{t}other", b"0", payload, b"REPLACE"]])
+
+
 def _long_key_loads(sizes: Sizes) -> Iterator[Load]:
     """Yields the loads with as many of the longest keys as fit into one command."""
     count = min(sizes.step_arguments, sizes.command_bytes // sizes.long_key_bytes) // 2
@@ -548,6 +576,8 @@ def argument_of(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
             return _SCRIPT.ljust(sizes.call_bytes // 2)
         case "library":
             return _LIBRARY.ljust(sizes.value_bytes // 2 if largest else 0)
+        case "payload":
+            return dump_string(bytes(sizes.value_bytes))
         case "sha":
             return hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest().encode()
     return word.encode()

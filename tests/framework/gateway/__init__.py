@@ -8,5 +8,6 @@
 - `split_servers`: those servers on a cluster whose shard tests split.
 - `tracking`: a client of those servers that has a client-side cache.
 - `blocked_clients`: blocks the clients of those servers, and checks what the nodes hold for them.
+- `redis_data`: data of every type, and real servers to move it from and to.
 - `redis_comparison`: the same commands to a real Redis and to such a server.
 """

@@ -23,7 +23,7 @@ from tests.framework.gateway.redis_servers import (
     packed,
 )
 from tests.framework.nodes.cluster import SHARD
-from tests.fuzz.on_resp import parsed
+from tests.fuzz.on_redis import parsed
 
 
 def send_held(wire: Wire, *commands: Words) -> None:

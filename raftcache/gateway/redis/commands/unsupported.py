@@ -22,7 +22,7 @@ _NAMES_BY_REASON: Final = {
         "cluster|forget cluster|meet cluster|reset cluster|setslot"
     ),
     "each shard has replicas of its own, and CLUSTER SHARDS shows the nodes": "cluster|replicas cluster|slaves",
-    "`raftcache export` and `raftcache import` move keys between servers": "migrate restore-asking",
+    "`raftcache export` and `raftcache import` move keys between servers": "migrate",
     OTHER_DATABASE_HINT: "move",
     "access is managed with `raftcache auth user`, `raftcache auth role` and `raftcache auth token`": (
         "acl|cat acl|deluser acl|dryrun acl|genpass acl|getuser acl|list acl|load acl|log acl|save acl|setuser "
@@ -39,11 +39,7 @@ _NAMES_BY_REASON: Final = {
     "it belongs to the internals of Redis' own server": "debug lolwut module pfdebug pfselftest script|debug",
 }
 
-_NOT_YET: Final = """
-dump restore
-"""
-
 UNSUPPORTED: Final[dict[str, str]] = {
     name: reason for reason, names in _NAMES_BY_REASON.items() for name in names.split()
-} | dict.fromkeys(_NOT_YET.split(), "it is not implemented yet")
+}
 """The reason for each name, which is written as in the command table."""

@@ -2,5 +2,13 @@
 
 All input is hostile. Nothing is allocated for a count that the input states, and a string only after its size is checked.
 
+- `stored`: converts between parts and the collections of the state machine.
+- `files`: reads an RDB file, key by key.
+- `values`: reads a value of any type and version, and writes one.
+- `streams`: the same for streams and their consumer groups.
+- `packed`: listpacks and their predecessors, which hold many elements in one string.
+- `parts`: the form in which all readers and writers exchange collections.
 - `encoding`: lengths, strings, and the footer of a payload.
+
+Imports point down this list.
 """

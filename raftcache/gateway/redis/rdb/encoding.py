@@ -25,20 +25,20 @@ _LZF_RATIO_MAX: Final = 88
 _READ_AHEAD_BYTES: Final = 64 << 10
 _crc64: Final[Callable[[bytes | memoryview, int], int]] = Model("CRC64-REDIS").calc
 
+Charge = Callable[[int], None]
+"""Is called with the size of each string or item that is read or written. It may pause, or raise an error."""
+
 
 class RdbError(Exception):
     """Raised for RDB data that is malformed, or that raftcache cannot read. The text says why."""
 
 
 class RdbReader:
-    """Reads RDB data from `data`, and then from `file`. Its methods raise `RdbError`.
-
-    It calls `charge` with the size of each string before it allocates that. `charge` may pause, or raise an error.
+    """Reads RDB data from `data`, and then from `file`. It charges a string before it allocates that. Its methods raise
+    `RdbError`.
     """
 
-    def __init__(
-        self, data: bytes, charge: Callable[[int], None] = lambda size: None, file: IO[bytes] | None = None
-    ) -> None:
+    def __init__(self, data: bytes, charge: Charge = lambda size: None, file: IO[bytes] | None = None) -> None:
         self.charge = charge
         self.version = 0
         """The RDB version of the data, once it is known."""
@@ -69,7 +69,7 @@ class RdbReader:
 
     def length(self) -> int:
         """Reads a length, or another unsigned number in that encoding."""
-        return self._length_from(self.byte())
+        return self.length_from(self.byte())
 
     def string(self) -> bytes:
         """Reads a string in any of its encodings."""
@@ -78,7 +78,7 @@ class RdbReader:
             self.charge(8)
             return b"%d" % self.integer(1 << (first - 0xC0))
         if first != _LZF:
-            return self.take(self._checked(self._length_from(first)))
+            return self.take(self._checked(self.length_from(first)))
         compressed_size, size = self.length(), self.length()
         compressed = self.take(self._checked(compressed_size))
         try:
@@ -100,7 +100,8 @@ class RdbReader:
         """Returns the CRC-64 of all bytes that have been read."""
         return _crc64(memoryview(self._data)[: self._at], self._crc)
 
-    def _length_from(self, first: int) -> int:
+    def length_from(self, first: int) -> int:
+        """Reads the rest of a length whose `first` byte has been read."""
         if first < 0x80:
             return first if first < 0x40 else (first - 0x40) << 8 | self.byte()
         if first > 0x81:
@@ -114,12 +115,19 @@ class RdbReader:
         return size
 
 
+def parse_number(item: bytes) -> int:
+    """Parses an item that must be a signed integer of 64 bits. Raises: `RdbError`."""
+    if len(item) > 20 or not item.removeprefix(b"-").isdigit() or not -(1 << 63) <= int(item) < 1 << 63:
+        raise RdbError("a number is missing or malformed")
+    return int(item)
+
+
 def is_known_version(version: int) -> bool:
     """Returns whether data of this RDB version can be read."""
     return version <= REDIS_VERSION_MAX or version == VALKEY_VERSION
 
 
-def open_payload(payload: bytes, charge: Callable[[int], None] = lambda size: None) -> RdbReader:
+def open_payload(payload: bytes, charge: Charge = lambda size: None) -> RdbReader:
     """Returns a reader of the data in `payload`. Raises: `RdbError` if its version is unknown or its checksum is wrong."""
     version, crc = int.from_bytes(payload[-FOOTER_BYTES:-8], "little"), int.from_bytes(payload[-8:], "little")
     if len(payload) < FOOTER_BYTES or not is_known_version(version) or crc != _crc64(memoryview(payload)[:-8], 0):
@@ -145,3 +153,8 @@ def encode_length(number: int) -> bytes:
 def encode_string(data: bytes) -> bytes:
     """Encodes a string, without compression."""
     return encode_length(len(data)) + data
+
+
+def encode_time(time_ms: int) -> bytes:
+    """Encodes a Unix time in milliseconds, which `RdbReader.integer(8)` reads."""
+    return time_ms.to_bytes(8, "little", signed=True)

@@ -26,7 +26,7 @@ def wire(servers: RedisServers) -> Wire:
     ("source", "said"),
     [
         ("redis.pcall('incr', 'k:fence')", "CROSSSLOT The script uses 'k:fence'"),
-        ("redis.pcall('dump', 'k')", "raftcache has no 'dump'"),
+        ("redis.pcall('migrate', 'k')", "raftcache has no 'migrate'"),
         ("redis.pcall('object', 'freq', 'k')", "'object freq'"),
         ("redis.pcall('keys', '*')", "does not allow 'keys'"),
         ("redis.pcall('select', 1)", "cannot select another database"),

@@ -42,7 +42,7 @@ def test_data_adds_to_the_cpu_time(wire: Wire) -> None:
     [
         ("redis.call('incr', 'n')", "limits.redis_call_work_max"),
         ("redis.call('exists', unpack(keys))", "limits.redis_call_work_max"),
-        ("pcall(redis.call, 'dump', 'n')", "raftcache has no 'dump'"),
+        ("pcall(redis.call, 'migrate', 'n')", "raftcache has no 'migrate'"),
         ("redis.call('incr', 'n') for _ = 1, 1e6 do end", "redis.script_cpu_ms"),
     ],
 )

@@ -12,6 +12,7 @@ something. A long command pauses in its collections and its `ReplyBuilder`; a lo
 - `geo`: GEOADD, GEOSEARCH and the other commands on positions in sorted sets.
 - `streams`: XADD, XRANGE, XREADGROUP and the other commands on streams.
 - `sort`: SORT and SORT_RO.
+- `dump`: DUMP and RESTORE.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
 - `arguments`: declares and parses the arguments that several types share.

@@ -67,7 +67,9 @@ def test_a_renamed_collection_keeps_its_pages_and_ttl(servers: RedisServers) -> 
 def test_a_refused_call_leaves_nothing_for_the_others_of_its_batch(servers: RedisServers) -> None:
     """A script that is refused after it has changed a hash is undone, and the calls around it keep their changes."""
     fill(servers.connect(), b"h", 100)
-    refused = b"for i = 0, 80 do redis.call('hdel', 'h', i) end redis.call('hset', 'h', 'x', 1) redis.call('dump', 'h')"
+    refused = (
+        b"for i = 0, 80 do redis.call('hdel', 'h', i) end redis.call('hset', 'h', 'x', 1) redis.call('migrate', 'h')"
+    )
     replies = servers.together(["HSET h before 1"], [[b"EVAL", refused, b"0"]], ["HSET h after 1"])
     assert [1, "ERR", 1] == [replies[0], replies[1][:3], replies[2]]
     assert [102, 0] == servers.connect().pipeline("HLEN h", "HEXISTS h x")

@@ -1,0 +1,95 @@
+"""Reads an RDB file from its beginning to its end, so that it may come from a pipe and be larger than memory.
+
+"REDIS" or "VALKEY" and the version in 9 bytes, [opcode and its data, or type, key and value]..., 0xFF, CRC-64
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import IO, Final
+
+from raftcache.gateway.redis.rdb.encoding import RdbError, RdbReader, is_known_version
+from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.gateway.redis.rdb.values import read_value
+
+HEADER: Final = re.compile(rb"(?:REDIS\d|VALKEY)\d{3}")
+
+_MODULE_VALUE: Final = 7
+_LIBRARY, _MODULE_DATA, _FREQUENCY, _METADATA = 0xF5, 0xF7, 0xF9, 0xFA
+_EXPIRY_MS, _EXPIRY_SECONDS, _SELECT, _END = 0xFC, 0xFD, 0xFE, 0xFF
+_HINTS: Final = {0xF4: 3, 0xF8: 1, 0xFB: 2}
+"""How many lengths follow the opcodes for the size of a slot, the idle time of a key, and the size of a database."""
+_FIRST_VERSION_WITH_CHECKSUM: Final = 5
+_MODULE_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+
+
+@dataclass(slots=True)
+class FileKey:
+    """A key in an RDB file."""
+
+    database: int
+    key: bytes
+    expire_at_ms: int | None
+    content: bytes | Iterator[CollectionPart] | str
+    """A string, a collection that can be read until the next key is asked for, or the name of a module's type."""
+
+
+def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None]) -> Iterator[FileKey]:
+    """Yields the keys, and calls `on_library` with the code of each function library. `head` has been read from `file`,
+    and matches `HEADER`.
+
+    Raises: `RdbError`. A wrong checksum is found only at the end.
+    """
+    reader = RdbReader(head, file=file)
+    reader.version = int(reader.take(9).lstrip(b"REDISVALKEY"))
+    if not is_known_version(reader.version):
+        raise RdbError(f"the RDB version {reader.version} is unknown")
+    database, expire_at_ms = 0, None
+    while (opcode := reader.byte()) != _END:
+        if opcode == _SELECT:
+            database = reader.length()
+        elif opcode in (_EXPIRY_MS, _EXPIRY_SECONDS):
+            expire_at_ms = reader.integer(8) if opcode == _EXPIRY_MS else reader.integer(4) * 1000
+        elif opcode == _LIBRARY:
+            on_library(reader.string())
+        elif not _skip_hint(reader, opcode):
+            key = reader.string()
+            content = _skip_module(reader) if opcode == _MODULE_VALUE else read_value(reader, opcode, key)
+            yield FileKey(database, key, expire_at_ms, content)
+            for _ in content if isinstance(content, Iterator) else ():
+                pass
+            expire_at_ms = None
+    if reader.version >= _FIRST_VERSION_WITH_CHECKSUM:
+        # With `rdbchecksum no` Redis writes zeros.
+        if reader.checksum().to_bytes(8, "little") != (stated := reader.take(8)) and any(stated):
+            raise RdbError("the checksum is wrong")
+    if not reader.is_at_end():
+        raise RdbError("more data follows the end, as in an append-only file")
+
+
+def _skip_hint(reader: RdbReader, opcode: int) -> bool:
+    """Skips what follows `opcode` if that is of no use here, and returns whether it has."""
+    if opcode in _HINTS:
+        for _ in range(_HINTS[opcode]):
+            reader.length()
+    elif opcode == _FREQUENCY:
+        reader.byte()
+    elif opcode == _METADATA:
+        reader.string()
+        reader.string()
+    elif opcode == _MODULE_DATA:
+        _skip_module(reader)
+    else:
+        return False
+    return True
+
+
+def _skip_module(reader: RdbReader) -> str:
+    """Skips the data of a module, in which each item names its encoding. Returns the name of the module's type."""
+    module_id = reader.length()
+    readers = [reader.length, reader.length, lambda: reader.take(4), lambda: reader.take(8), reader.string]
+    while kind := reader.length():
+        if kind > len(readers):
+            raise RdbError("the data of a module is malformed")
+        readers[kind - 1]()
+    return "".join(_MODULE_ALPHABET[module_id >> shift & 63] for shift in range(58, 9, -6))

@@ -1,0 +1,174 @@
+"""The values of keys in RDB. A value follows a byte that names its type and its encoding.
+
+Every encoding of Redis 2 to 8.4 and of Valkey up to 9 is read. A value is written in the oldest encoding that can hold
+it, so that as many servers as possible accept it. Redis and Valkey encode the TTLs of hash fields differently, and refuse
+each other's encoding: such a hash is written for Redis 7.4.
+"""
+
+import math
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from io import BytesIO
+from itertools import zip_longest
+from typing import Final
+
+from raftcache.gateway.redis.rdb import streams
+from raftcache.gateway.redis.rdb.encoding import (
+    VALKEY_VERSION,
+    Charge,
+    RdbError,
+    RdbReader,
+    encode_length,
+    encode_string,
+    encode_time,
+    parse_number,
+    seal_payload,
+)
+from raftcache.gateway.redis.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
+from raftcache.gateway.redis.rdb.parts import FIELD_EXPIRY_MS_MAX, CollectionPart, Element, into_parts
+
+_STRING: Final = 0
+_OLDEST_TYPES: Final = {"list": 1, "set": 2, "zset": 3, "hash": 4}
+_OLDEST_VERSION: Final = 6
+"""The RDB version of Redis 2.6, which has introduced RESTORE."""
+_REDIS_TIMED_HASH: Final = 24
+_REDIS_TIMED_HASH_VERSION: Final = 12
+_VALKEY_TIMED_HASH: Final = 22
+_SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
+"""The bytes that stand for these scores, where any other score has the length of its text."""
+_SCORE_BYTES_MAX: Final = 252
+
+
+def read_value(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator[CollectionPart]:
+    """Returns the string that `reader` is at, or an iterator that reads the collection. That does not check whether
+    members repeat. Raises: `RdbError`, also from the iterator.
+    """
+    if rdb_type == _STRING:
+        return reader.string()
+    if rdb_type in streams.VERSIONS:
+        decoder = streams.StreamDecoder(reader, rdb_type)
+        return into_parts(key, "stream", decoder.entries(), decoder.state)
+    if rdb_type not in _ENCODINGS or (rdb_type == _VALKEY_TIMED_HASH and reader.version != VALKEY_VERSION):
+        raise RdbError(f"the type {rdb_type} of RDB version {reader.version} is unknown")
+    type_name, width, read_items = _ENCODINGS[rdb_type]
+    return into_parts(key, type_name, _elements(type_name, width, read_items(reader)))
+
+
+def _elements(type_name: str, width: int, items: Iterator[bytes]) -> Iterator[Element]:
+    """Groups `items` into elements of `width` items each. A third item is a field's time of expiry, or 0."""
+    for words in zip_longest(*[items] * width):
+        if words[-1] is None:
+            raise RdbError(f"the last element of a {type_name} is incomplete")
+        if type_name == "zset":
+            yield [words[0], _checked_score(words[1])]
+        elif width == 3 and (at_ms := parse_number(words[2])):
+            yield [*words[:2], b"%d" % max(1, min(at_ms, FIELD_EXPIRY_MS_MAX))]
+        else:
+            yield list(words[:2])
+
+
+def _checked_score(text: bytes) -> bytes:
+    try:
+        score = float(text) if len(text) <= _SCORE_BYTES_MAX else math.nan
+    except ValueError:
+        score = math.nan
+    if math.isnan(score):
+        raise RdbError("a score is not a number")
+    return b"%r" % score
+
+
+def _counted(*read_items: Callable[[RdbReader], bytes]) -> Callable[[RdbReader], Iterator[bytes]]:
+    """Returns the reader of a count and so many elements, each of which has one item for each of `read_items`."""
+    return lambda reader: (read(reader) for _ in range(reader.length()) for read in read_items)
+
+
+def _text_score(reader: RdbReader) -> bytes:
+    size = reader.byte()
+    return _SPECIAL_SCORES.get(size) or reader.take(size)
+
+
+def _binary_score(reader: RdbReader) -> bytes:
+    return b"%r" % struct.unpack("<d", reader.take(8))
+
+
+def _valkey_expiry(reader: RdbReader) -> bytes:
+    time_ms = reader.integer(8)
+    return b"0" if time_ms == -1 else b"%d" % max(1, time_ms)
+
+
+def _ziplist_nodes(reader: RdbReader) -> Iterator[bytes]:
+    for _ in range(reader.length()):
+        yield from read_ziplist(reader)
+
+
+def _listpack_nodes(reader: RdbReader) -> Iterator[bytes]:
+    for _ in range(reader.length()):
+        if (container := reader.length()) not in (1, 2):
+            raise RdbError("a node of a list has an unknown container")
+        yield from [reader.string()] if container == 1 else read_listpack(reader)
+
+
+def _redis_timed_fields(reader: RdbReader) -> Iterator[bytes]:
+    """Reads the earliest expiry, and then each field behind its distance from that plus 1, or 0 if it has no TTL."""
+    earliest_ms = reader.integer(8)
+    for _ in range(reader.length()):
+        distance = reader.length()
+        yield from (reader.string(), reader.string(), b"%d" % (distance and max(1, earliest_ms + distance - 1)))
+
+
+def _redis_timed_listpack(reader: RdbReader) -> Iterator[bytes]:
+    reader.integer(8)
+    return read_listpack(reader)
+
+
+_ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes]]]]] = {
+    1: ("list", 1, _counted(RdbReader.string)),
+    2: ("set", 1, _counted(RdbReader.string)),
+    3: ("zset", 2, _counted(RdbReader.string, _text_score)),
+    4: ("hash", 2, _counted(RdbReader.string, RdbReader.string)),
+    5: ("zset", 2, _counted(RdbReader.string, _binary_score)),
+    9: ("hash", 2, read_zipmap),
+    10: ("list", 1, read_ziplist),
+    11: ("set", 1, read_intset),
+    12: ("zset", 2, read_ziplist),
+    13: ("hash", 2, read_ziplist),
+    14: ("list", 1, _ziplist_nodes),
+    16: ("hash", 2, read_listpack),
+    17: ("zset", 2, read_listpack),
+    18: ("list", 1, _listpack_nodes),
+    20: ("set", 1, read_listpack),
+    _VALKEY_TIMED_HASH: ("hash", 3, _counted(RdbReader.string, RdbReader.string, _valkey_expiry)),
+    _REDIS_TIMED_HASH: ("hash", 3, _redis_timed_fields),
+    25: ("hash", 3, _redis_timed_listpack),
+}
+"""For each RDB type: the type of its collection, the number of items in an element, and the reader of the items."""
+
+
+def dump_string(value: bytes) -> bytes:
+    """Returns the payload of a string."""
+    return seal_payload(bytes([_STRING]) + encode_string(value), _OLDEST_VERSION)
+
+
+def dump_collection(
+    type_name: str, parts: Iterable[CollectionPart], charge: Charge = lambda size: None, *, has_ttls: bool = False
+) -> bytes:
+    """Returns the payload of a collection. `has_ttls` must be set for a hash in which a field may have a TTL."""
+    if type_name == "stream":
+        rdb_type, stream = streams.encode_stream(parts, charge)
+        return seal_payload(bytes([rdb_type]) + stream, streams.VERSIONS[rdb_type])
+    data, count = BytesIO(), 0
+    for part in parts:
+        count += len(part.elements)
+        for first, *rest in part.elements:
+            if has_ttls:
+                data.write(encode_length(int(rest[1]) if len(rest) == 2 else 0))
+            second = b"" if not rest else _encode_score(rest[0]) if type_name == "zset" else encode_string(rest[0])
+            charge(data.write(encode_string(first) + second))
+    head, version = bytes([_OLDEST_TYPES[type_name]]), _OLDEST_VERSION
+    if has_ttls:  # With 1 as the earliest expiry, each field has its own time as its distance.
+        head, version = bytes([_REDIS_TIMED_HASH]) + encode_time(1), _REDIS_TIMED_HASH_VERSION
+    return seal_payload(b"".join([head, encode_length(count), data.getbuffer()]), version)
+
+
+def _encode_score(text: bytes) -> bytes:
+    return {b"inf": b"\xfe", b"-inf": b"\xff"}.get(text) or bytes([len(text)]) + text
