@@ -47,8 +47,8 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "txn": ("data.transaction:txn", "Run a transaction: compare, then write, atomically."),
         "lease": ("data.lease:lease", "Grant, renew and revoke leases."),
         "lock": ("data.lock:lock", "Run a program under a lock."),
-        "export": ("transfer.export_import:export", "Write keys as JSON lines."),
-        "import": ("transfer.export_import:import_keys", "Read keys from JSON lines or Redis."),
+        "export": ("transfer.export_import:export", "Write keys as JSON lines or to Redis."),
+        "import": ("transfer.export_import:import_keys", "Read keys from JSON lines, an RDB file or Redis."),
     },
     "Cluster": {
         "init": ("cluster.init:init", "Create a cluster from fresh nodes."),

@@ -27,7 +27,7 @@ from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, printable
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.importer import ClusterClock
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
@@ -115,7 +115,7 @@ class _KeyWriter:
         self._progress = progress
         self._clock = ClusterClock(client)
         self._values = ValueWriter(client, _raise_failure)
-        self._collections = CollectionWriter(commands, _raise_failure)
+        self._collections = CollectionWriter(commands.write, _raise_failure)
 
     def write(self, keys: Iterable[RestorableKey]) -> None:
         """Writes those of `keys` that have not expired. Raises: `CliError` for a refused key; `RaftCacheError`."""
@@ -128,7 +128,7 @@ class _KeyWriter:
             else:
                 for part in saved.content:
                     self._progress.pause(0)  # This notices Ctrl-C.
-                    self._collections.write(part, CollectionTtl(at_ms=saved.expire_at_ms))
+                    self._collections.write(part, KeyTtl(at_ms=saved.expire_at_ms))
             self.written += 1
         self._values.flush()
         self._collections.flush()

@@ -5,19 +5,18 @@ that has such collections is read twice: first for the keys, and then for their 
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from tempfile import TemporaryFile
 from typing import IO
 
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.cli.transfer.parts import CollectionPart, StreamCounters, batch_elements
 from raftcache.errors import Corruption
+from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.gateway.redis.rdb.stored import parts_of
 from raftcache.statemachine.collections.bitmap import value_of_root
 from raftcache.statemachine.collections.collection import decode_collection
-from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.collections.pager import ReadOnlyPages
-from raftcache.statemachine.collections.stream import EntryStream, format_id
 from raftcache.statemachine.model.collection_records import (
     PAGES,
     id_of_root,
@@ -70,9 +69,10 @@ def read_namespace(
         def read_page(number: int) -> bytes:
             return pages.get(page_record_key(prefix_of(entry), number))
 
-        is_bitmap = entry.value_type is ValueType.BITMAP
-        content = value_of_root(entry.root, read_page) if is_bitmap else _parts_of(entry, read_page)
-        return RestorableKey(entry.key, content, at_ms, entry.sliding_ms)
+        if entry.value_type is ValueType.BITMAP:
+            return RestorableKey(entry.key, value_of_root(entry.root, read_page), at_ms, entry.sliding_ms)
+        collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
+        return RestorableKey(entry.key, parts_of(entry.key, collection), at_ms, entry.sliding_ms)
 
     with TemporaryFile() as file:
         roots, pages, prefixes = _FileBackedDict(file), _FileBackedDict(file), set()
@@ -113,19 +113,3 @@ class _FileBackedDict:
         offset, size = self._positions[key]
         self._file.seek(offset)
         return self._file.read(size)
-
-
-def _parts_of(entry: KeyEntry, read_page: Callable[[int], bytes]) -> Iterator[CollectionPart]:
-    """Yields the collection of the key `entry` in parts of bounded size. `read_page` returns its pages by number."""
-    collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
-    part = CollectionPart(entry.key, collection.value_type.name.lower())
-    for elements in batch_elements(elements_of(collection, 0, collection.length())):
-        if part.elements:
-            part.more = True
-            yield part
-            part = CollectionPart(part.key, part.type, number=part.number + 1)
-        part.elements = elements
-    if collection.value_type is ValueType.STREAM:
-        stream = EntryStream(collection)
-        part.stream = StreamCounters(format_id(stream.last_id), stream.entries_added, format_id(stream.max_deleted_id))
-    yield part

@@ -2,8 +2,7 @@
 
 - `convert`: `raftcache namespace convert`, which copies a namespace into one of the other kind.
 - `export_import`: `raftcache export` and `raftcache import`.
-- `redis_import`: copies the keys of a running Redis into the cluster.
-- `redis_source`: reads that Redis, through redis-py.
+- `migration`: copies the databases of a Redis or of an RDB file into the cluster, and back into a Redis.
 - `exporter`: reads the keys of a namespace as JSON lines.
 - `importer`: writes such lines into a namespace.
 - `lines`: the format of the lines.
@@ -13,7 +12,6 @@
 - `temporary_namespace`: creates and drops the namespace that a conversion or a restore fills.
 - `databases`: finds and creates the namespaces of Redis databases.
 - `namespace_commands`: runs Redis commands in a namespace, through the admin service.
-- `parts`: a part of a collection, which is what readers and writers exchange.
 
 Imports point down this list.
 """

@@ -2,23 +2,29 @@
 
 Rules of this file:
 - A collection that one command returns whole is consistent. Any other is checked for changes while it was read.
-  The TTLs of a hash's fields are read after its values.
 - Nothing says in advance how large elements are. So the first read asks for few, and the number adapts to the replies.
 """
 
+import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Protocol
 
 from raftcache.cli.transfer.namespace_commands import Command
-from raftcache.cli.transfer.parts import (
+from raftcache.client.model.arguments import UINT64_MAX
+from raftcache.gateway.redis.rdb.parts import (
     PART_BYTES_MAX,
     CollectionPart,
+    ConsumerState,
     Element,
-    StreamCounters,
+    GroupState,
+    PendingState,
+    StreamMetadata,
     batch_elements,
     bytes_of,
+    into_parts,
+    split_id,
 )
-from raftcache.client.model.arguments import UINT64_MAX
 
 FIRST_COUNT = 32
 COUNT_MAX = 256
@@ -26,6 +32,7 @@ COUNT_MAX = 256
 
 _SCANS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 _START = b"0"
+_NO_TTL, _NO_FIELD = -1, -2
 
 
 class CollectionSource(Protocol):
@@ -46,23 +53,28 @@ class UnreadableKey(Exception):
     """Raised when the source refuses to return a collection. The text is its error reply."""
 
 
-def first_read(key: bytes, type_name: str) -> Command:
-    """Returns the command that reads about the first `FIRST_COUNT` elements, which is all of a small collection."""
-    return _read_command(key, type_name, _START, FIRST_COUNT)
-
-
-def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
-    """Returns a whole small collection as parts, given the `reply` to its `first_read`, or [] if the key is gone.
-
-    Returns None if the reply does not hold the whole collection. The caller must then use `read_parts`.
+def read_small(source: CollectionSource, types: dict[bytes, str]) -> dict[bytes, list[CollectionPart]]:
+    """Reads collections of up to about `FIRST_COUNT` elements together, given the type of each key. Returns the parts of
+    each, or [] for a key that is gone. The keys that it leaves out need `read_parts`.
     """
-    if isinstance(reply, Exception) or type_name == "stream":
-        return None
-    elements, following = _parse(type_name, reply, _START, FIRST_COUNT)
-    if following is not None:
-        return None
-    groups = list(batch_elements(elements))
-    return [CollectionPart(key, type_name, group, at, at + 1 < len(groups)) for at, group in enumerate(groups)]
+    reads = {key: _read_command(key, name, _START, FIRST_COUNT) for key, name in types.items() if name != "stream"}
+    found: dict[bytes, list[Element]] = {}
+    for key, reply in _read_by_key(source, reads):
+        if not isinstance(reply, Exception):
+            elements, following = _parse(types[key], reply, _START, FIRST_COUNT)
+            if following is None:
+                found[key] = elements
+    reads = {key: _expiry_command(key, fields) for key, fields in found.items() if fields and types[key] == "hash"}
+    for key, reply in _read_by_key(source, reads):
+        try:
+            found[key] = _with_expiry(found[key], reply)
+        except UnreadableKey:
+            del found[key]
+    return {key: list(into_parts(key, types[key], elements)) for key, elements in found.items()}
+
+
+def _read_by_key(source: CollectionSource, commands: dict[bytes, Command]) -> Iterator[tuple[bytes, Any]]:
+    return zip(commands, source.read(list(commands.values())) if commands else [], strict=True)
 
 
 def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator[CollectionPart]:
@@ -71,44 +83,14 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
     Raises: `UnreadableKey`, possibly after some parts.
     """
     has_changed = source.watch(key)
-    part = CollectionPart(key, type_name)
-    for elements in _read_elements(source, key, type_name):
-        if part.elements:
-            part.more = True
-            yield part
-            part = CollectionPart(key, type_name, number=part.number + 1)
-        part.elements = elements
-    if type_name == "stream":
-        _read_stream_state(source, part)
-    part.changed = has_changed()
-    if part.elements or part.stream is not None:
+    read_state = partial(_read_stream_state, source, key) if type_name == "stream" else None
+    for part in into_parts(key, type_name, _read_elements(source, key, type_name), read_state):
+        part.changed = not part.more and has_changed()
         yield part
 
 
-def add_field_expiries(source: CollectionSource, parts: list[CollectionPart]) -> None:
-    """Appends its time of expiry to each field with a TTL in `parts`. A field that is gone by now gets a time long past.
-
-    Raises: `UnreadableKey`.
-    """
-    hashes = [part for part in parts if part.type == "hash"]
-    commands = [
-        [b"HPEXPIRETIME", part.key, b"FIELDS", b"%d" % len(part.elements), *(element[0] for element in part.elements)]
-        for part in hashes
-    ]
-    for part, reply in zip(hashes, source.read(commands) if commands else [], strict=True):
-        if isinstance(reply, Exception) and not str(reply).startswith("WRONGTYPE"):
-            if len(hashes) == 1:
-                raise UnreadableKey(str(reply))
-            add_field_expiries(source, [part])  # The commands may have been too large together.
-            continue
-        for at, element in enumerate(part.elements):
-            at_ms = 1 if isinstance(reply, Exception) else reply[at]
-            if at_ms != -1:
-                element.append(b"%d" % max(1, at_ms))
-
-
-def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[list[Element]]:
-    """Yields a collection's elements in bounded lists, and stops if its type changes. Raises: `UnreadableKey`."""
+def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[Element]:
+    """Yields a collection's elements, and stops if its type changes. Raises: `UnreadableKey`."""
     position: bytes | None = _START
     count = FIRST_COUNT
     while position is not None:
@@ -121,7 +103,10 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
             count = 1  # The reply may have been too large.
             continue
         elements, position = _parse(type_name, reply, position, count)
-        yield from batch_elements(elements)
+        for batch in batch_elements(elements):
+            yield from (
+                _with_expiry(batch, *source.read([_expiry_command(key, batch)])) if type_name == "hash" else batch
+            )
         count = max(1, min(4 * count, COUNT_MAX, count * 4 * PART_BYTES_MAX // max(1, bytes_of(elements))))
 
 
@@ -150,23 +135,73 @@ def _id_after(entry_id: bytes) -> bytes | None:
     """Returns the lowest possible stream id above `entry_id`, or None if there is none. It is needed because Redis
     before 6.2 has no exclusive ranges.
     """
-    time, sequence = map(int, entry_id.split(b"-"))
+    time, sequence = split_id(entry_id)
     if sequence < UINT64_MAX:
         return b"%d-%d" % (time, sequence + 1)
     return b"%d-0" % (time + 1) if time < UINT64_MAX else None
 
 
-def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
-    """Stores a stream's counters and number of consumer groups in its last `part`, if the stream still exists. Raises:
-    `UnreadableKey`.
-    """
-    (reply,) = source.read([[b"XINFO", b"STREAM", part.key]])
-    if isinstance(reply, Exception):
-        if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE")):
-            raise UnreadableKey(str(reply))
-        return
-    info = dict(zip(reply[::2], reply[1::2], strict=True))
-    part.stream = StreamCounters(
-        info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id")
+def _expiry_command(key: bytes, fields: list[Element]) -> Command:
+    return [b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(fields), *(field for field, _ in fields)]
+
+
+def _with_expiry(fields: list[Element], reply: Any) -> list[Element]:
+    """Adds the `reply` to their `_expiry_command` to the fields of a hash, and leaves out those that are gone."""
+    if is_unknown_command(reply):  # Before Redis 7.4 no field has a TTL.
+        return fields
+    pairs = zip(fields, _unless_gone(reply) or [], strict=False)
+    return [each if at_ms == _NO_TTL else [*each, b"%d" % at_ms] for each, at_ms in pairs if at_ms != _NO_FIELD]
+
+
+def _read_stream_state(source: CollectionSource, key: bytes) -> StreamMetadata | None:
+    """Returns a stream's counters and consumer groups, or None if it is gone. Raises: `UnreadableKey`."""
+    info = by_name(_unless_gone(*source.read([[b"XINFO", b"STREAM", key]])) or [])
+    if info and info[b"groups"]:
+        info = by_name(_unless_gone(*source.read([[b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"1"]])) or [])
+    if not info:
+        return None
+    groups = [_read_group(source, key, by_name(group)) for group in info[b"groups"] or []]
+    return StreamMetadata(
+        info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id"), groups
     )
-    part.groups = info[b"groups"]
+
+
+def _read_group(source: CollectionSource, key: bytes, info: dict[bytes, Any]) -> GroupState:
+    """Returns the group that XINFO STREAM FULL describes by `info`, with all its pending entries."""
+    consumers = {
+        each[b"name"]: ConsumerState(each[b"name"], each[b"seen-time"], each.get(b"active-time", each[b"seen-time"]))
+        for each in map(by_name, info[b"consumers"])
+    }
+    pending, now_ms, is_incomplete = [PendingState(*each) for each in info[b"pending"]], 0, info[b"pel-count"] > 1
+    while is_incomplete:
+        # XPENDING tells only idle times. Each page begins with an entry whose time is known, and so reveals the clock.
+        last = pending[-1]
+        page = _unless_gone(*source.read([[b"XPENDING", key, info[b"name"], last.id, b"+", b"%d" % COUNT_MAX]])) or []
+        for entry_id, consumer, idle_ms, deliveries in page:
+            if entry_id == last.id or not now_ms:
+                now_ms = last.delivered_ms + idle_ms
+            if entry_id != last.id:
+                consumers.setdefault(consumer, ConsumerState(consumer, now_ms, now_ms))
+                pending.append(PendingState(entry_id, consumer, now_ms - idle_ms, deliveries))
+        is_incomplete = len(page) == COUNT_MAX
+    entries_read = -1 if info.get(b"entries-read") is None else info[b"entries-read"]
+    return GroupState(info[b"name"], info[b"last-delivered-id"], entries_read, list(consumers.values()), pending)
+
+
+def _unless_gone(reply: Any) -> Any:
+    """Returns `reply`, or None if it says that the key has gone. Raises: `UnreadableKey` for any other error."""
+    if not isinstance(reply, Exception):
+        return reply
+    if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE", "NOGROUP")):
+        raise UnreadableKey(str(reply))
+    return None
+
+
+def by_name(reply: list[Any]) -> dict[bytes, Any]:
+    """Returns a reply of alternating names and values as a dict."""
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def is_unknown_command(reply: Any) -> bool:
+    """Returns whether `reply` says that the server lacks the command."""
+    return isinstance(reply, Exception) and bool(re.search("unknown command|unsupported", str(reply), re.IGNORECASE))

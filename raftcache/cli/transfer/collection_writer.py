@@ -1,29 +1,38 @@
-"""Writes collections into a namespace. Each replaces its key in one step, so an import may be interrupted and repeated.
+"""Writes collections into a namespace or a Redis database. Each replaces its key in one step, so a transfer may be
+interrupted and repeated.
 
     one part    DEL key, add the elements, set the TTL      one transaction, together with other small collections
     more        add each part to a temporary key; then set the TTL, and RENAME it
 
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
-import dies. A stream always uses one, because each of its entries is a command that can fail. A temporary
-hash also has a field of its key's name, so that it stays when the fields that were written so far expire.
+transfer dies. A stream always uses one, because each of its entries is a command that can fail.
+
+Only RESTORE can create consumer groups exactly, and it replaces the key. So a stream begins as the payload of its groups.
+Those come with its last part, and its entries wait in a temporary file until then.
 """
 
+import marshal
 import secrets
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from tempfile import SpooledTemporaryFile
+from typing import IO, Any
 
-from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
-from raftcache.cli.transfer.parts import (
+from raftcache.cli.transfer.namespace_commands import Command
+from raftcache.clock import NS_PER_MS, SystemClock
+from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
+from raftcache.gateway.redis.rdb.parts import (
+    FIELD_EXPIRY_MS_MAX,
     PART_BYTES_MAX,
+    PART_ELEMENTS_MAX,
     CollectionPart,
     Element,
-    StreamCounters,
+    StreamMetadata,
     batch_elements,
     bytes_of,
 )
-from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
+from raftcache.gateway.redis.rdb.values import dump_collection
 from raftcache.statemachine.model.slots import slot_of, tag_of
 
 TEMPORARY_MARK = b":raftcache-import:"
@@ -31,12 +40,13 @@ TEMPORARY_PREFIX_BYTES = 400
 """A temporary key begins with at most this many bytes of the real key, so that it stays within the key size limit."""
 TEMPORARY_TTL_MS = 600_000
 """The TTL of the temporary key under which a large collection is built. Each part that is written renews it."""
-BATCH_KEYS_MAX = 100
-BATCH_ELEMENTS_MAX = 2000
-"""The most elements in one batch of small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit it too."""
-
-FIELD_EXPIRY_MS_MAX = (1 << 46) - 1
-"""The latest time that HPEXPIREAT accepts, in the year 4199."""
+BATCH_WORDS_MAX = 6000
+"""The most arguments in a batch of small collections. `PART_BYTES_MAX` limits it too, and `PART_ELEMENTS_MAX` its commands."""
+RESTORED_PENDING_MAX = 10_000
+"""The most pending entries of a stream that one RESTORE creates, in about a second. The others are claimed one by one.
+That counts as an activity of their consumers, and leaves out those whose entries are deleted.
+"""
+SPOOL_MEMORY_BYTES = 16 << 20
 
 _ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
@@ -44,74 +54,104 @@ _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
 
 
 @dataclass(slots=True, frozen=True)
-class CollectionTtl:
-    """When an imported collection expires: `left_ms` from now, at `at_ms` since 1970, or never if both are None."""
+class KeyTtl:
+    """When a key expires: `left_ms` after `since_ns` on the monotonic clock, at `at_ms` since 1970, or never."""
 
     left_ms: int | None = None
     at_ms: int | None = None
+    since_ns: int = field(default_factory=SystemClock().monotonic_ns)
+
+    def left_now_ms(self) -> int | None:
+        """Returns what remains of `left_ms`."""
+        return (
+            None if self.left_ms is None else self.left_ms - (SystemClock().monotonic_ns() - self.since_ns) // NS_PER_MS
+        )
 
     def command(self, key: bytes) -> Command:
         """Returns the Redis command that gives `key` this TTL."""
-        if self.left_ms is not None:
-            return [b"PEXPIRE", key, b"%d" % self.left_ms]
+        if (left_ms := self.left_now_ms()) is not None:
+            return [b"PEXPIRE", key, b"%d" % left_ms]
         return [b"PERSIST", key] if self.at_ms is None else [b"PEXPIREAT", key, b"%d" % self.at_ms]
 
 
 class CollectionWriter:
-    """Writes collections into one namespace, part by part, and overwrites existing keys. Call `flush` at the end.
+    """Writes collections part by part, and overwrites existing keys. Call `flush` at the end.
 
-    Small collections, which have a single part, are sent in batches. A large one is built under a temporary key, which
-    is then renamed to the real one.
+    `run` runs commands atomically in each slot, and returns their replies, with an exception for each error.
 
     A key that is invalid, too large or forbidden keeps its old value, and is passed to `on_refused` with the error. The
     methods raise every other `RaftCacheError`, and `CliError`.
     """
 
-    def __init__(self, commands: NamespaceCommands, on_refused: Callable[[bytes, RaftCacheError], None]) -> None:
+    def __init__(
+        self, run: Callable[[list[Command]], list[Any]], on_refused: Callable[[bytes, RaftCacheError], None]
+    ) -> None:
         self.written = 0
-        """The number of collections that have been written completely."""
-        self._commands = commands
+        """The number of keys that have been written completely."""
+        self._run = run
         self._on_refused = on_refused
         self._batch: dict[bytes, list[Command]] = {}
         """The commands that write each small collection that is not sent yet, by key."""
-        self._batch_bytes = self._batch_elements = 0
+        self._batch_bytes = self._batch_commands = self._batch_words = 0
         self._temporary = b""
         """The key under which a large collection is being built, or empty if there is none or it was refused."""
         self._is_created = False
         """Whether the temporary key has been written yet."""
+        self._spool: IO[bytes] | None = None
+        """The entries of the stream that is being built, until its last part comes."""
 
-    def write(self, part: CollectionPart, ttl: CollectionTtl) -> None:
+    def write(self, part: CollectionPart, ttl: KeyTtl) -> None:
         """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
         Only the `ttl` that comes with the last part is used.
         """
-        groups = list(batch_elements(part.elements))
-        if not part.number and not part.more and len(groups) == 1 and part.type != "stream":
-            self._add_to_batch(part, ttl)
+        batches = list(batch_elements(part.elements))
+        if not part.number and not part.more and len(batches) == 1 and part.type != "stream":
+            key = part.key
+            self.add_to_batch(key, [[b"DEL", key], *_add_commands(key, part.type, part.elements), ttl.command(key)])
             return
         if not part.number:
             self.flush()
             self._temporary, self._is_created = temporary_key(part.key), False
-        if not self._temporary:
+        if not (key := self._temporary):
             return
+        # A further field keeps a hash from vanishing when all its fields so far have expired.
+        keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
         try:
-            placeholder = [[self._temporary, b""]] if part.type == "hash" else []
-            for elements in groups:
-                self._extend(_add_commands(self._temporary, part.type, placeholder + elements))
+            if part.type == "stream":
+                self._write_stream(part, batches)
+            else:
+                for elements in batches:
+                    self._extend([*keep, *_add_commands(key, part.type, elements)])
             if not part.more:
-                self._finish(part, ttl)
+                self._finish(part.key, [[b"HDEL", key, key]] if keep else [], ttl)
         except _REFUSALS as error:
             self.abandon()
             self._on_refused(part.key, error)
 
+    def add_to_batch(self, key: bytes, commands: list[Command]) -> None:
+        """Buffers the `commands` that replace `key`, after sending the buffer if that is full."""
+        size, words = bytes_of(commands), sum(map(len, commands))
+        if (
+            self._batch_bytes + size > PART_BYTES_MAX
+            or self._batch_commands + len(commands) > PART_ELEMENTS_MAX
+            or self._batch_words + words > BATCH_WORDS_MAX
+        ):
+            self.flush()
+        self._batch[key] = commands
+        self._batch_bytes += size
+        self._batch_commands += len(commands)
+        self._batch_words += words
+
     def abandon(self) -> None:
         """Deletes the temporary key, if there is one. `write` then ignores the remaining parts of its collection."""
-        temporary, self._temporary = self._temporary, b""
+        temporary = self._end_key()
         if temporary and self._is_created:
-            self._commands.write([[b"DEL", temporary]])
+            self._run([[b"DEL", temporary]])
 
     def flush(self) -> None:
         """Writes the buffered collections. If that is refused, it writes them one by one to find the key at fault."""
-        batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, {}, 0, 0
+        batch, self._batch = self._batch, {}
+        self._batch_bytes = self._batch_commands = self._batch_words = 0
         if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
             self.written += len(batch)
             return
@@ -121,49 +161,57 @@ class CollectionWriter:
             else:
                 self._on_refused(key, error)
 
-    def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Buffers a collection of a single part, and sends the buffer when that is full."""
-        key, adding = part.key, _add_commands(part.key, part.type, part.elements)
-        size = 2 * len(key) + bytes_of(adding)
-        if self._batch_bytes + size > PART_BYTES_MAX:
-            self.flush()
-        self._batch[key] = [[b"DEL", key], *adding, ttl.command(key)]
-        self._batch_bytes += size
-        self._batch_elements += len(part.elements) + 3 * (len(adding) - 1)
-        if len(self._batch) >= BATCH_KEYS_MAX or self._batch_elements >= BATCH_ELEMENTS_MAX:
-            self.flush()
+    def _write_stream(self, part: CollectionPart, batches: list[list[Element]]) -> None:
+        """Sets the entries of `part` aside, and builds the stream under the temporary key after its last part."""
+        spool = self._spool = self._spool or SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it outlives the call
+        for entries in batches:
+            marshal.dump(entries, spool)
+        if part.more:
+            return
+        key, state, end = self._temporary, part.stream, spool.tell()
+        with spool:
+            if state is not None and (state.groups or not end):
+                self._extend([_create_command(key, state)])
+            spool.seek(0)
+            while spool.tell() < end:
+                self._extend([[b"XADD", key, *entry] for entry in marshal.load(spool)])
+        for commands in batch_elements(_state_commands(key, state)) if state is not None else ():
+            self._extend(commands)
 
     def _extend(self, commands: list[Command]) -> None:
         """Runs `commands` on the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it is gone."""
-        renew = CollectionTtl(TEMPORARY_TTL_MS).command(self._temporary)
-        existed, *replies = self._commands.write([renew, *commands, renew])
+        renew = KeyTtl(TEMPORARY_TTL_MS).command(self._temporary)
+        existed, *replies = self._run([renew, *commands, renew])
         was_created, self._is_created = self._is_created, True
         _check(replies)
         if was_created and existed != 1:
             raise _vanished_error()
 
-    def _finish(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Sets a stream's counters and the TTL after the last `part`, and renames the temporary key to the real one."""
+    def _finish(self, real_key: bytes, last_commands: list[Command], ttl: KeyTtl) -> None:
+        """Runs `last_commands`, sets the TTL, and renames the temporary key to the real one."""
         key = self._temporary
-        if part.stream is not None:
-            # XSETID needs a stream, and only XADD creates one.
-            create = [] if self._is_created else [[b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]]
-            self._extend([*create, _state_command(key, part.stream)])
-        tidy = [[b"HDEL", key, key]] if part.type == "hash" else []
-        commands = [[b"EXISTS", key], *tidy, ttl.command(key), [b"RENAME", key, part.key]]
-        existed, *_, rename_reply = self._commands.write(commands)
+        existed, *_, rename_reply = self._run(
+            [[b"EXISTS", key], *last_commands, ttl.command(key), [b"RENAME", key, real_key]]
+        )
         if existed != 1:
             raise _vanished_error()
-        # RENAME finds no key if the TTL, or that of every field, has just run out.
+        # RENAME finds no key if the TTL has just run out.
         if "no such key" not in str(rename_reply):
             _check([rename_reply])
             self.written += 1
-        self._temporary = b""
+        self._end_key()
+
+    def _end_key(self) -> bytes:
+        """Forgets the temporary key, and returns it."""
+        if self._spool is not None:
+            self._spool.close()
+        temporary, self._temporary, self._spool = self._temporary, b"", None
+        return temporary
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
         """Runs `commands`. Returns the error if a key is invalid, too large or forbidden, and raises any other error."""
         try:
-            _check(self._commands.write(commands))
+            _check(self._run(commands))
         except _REFUSALS as error:
             return error
         return None
@@ -180,7 +228,7 @@ def temporary_key(key: bytes) -> bytes:
 def _check(replies: list[Any]) -> None:
     """Raises `InvalidRequest` with the text of the first error among `replies`, if there is one."""
     for reply in replies:
-        if isinstance(reply, ErrorReply):
+        if isinstance(reply, Exception):
             raise InvalidRequest(str(reply))
 
 
@@ -189,21 +237,34 @@ def _vanished_error() -> PreconditionFailed:
 
 
 def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the commands that add `elements` to the collection under `key`."""
-    if type_name == "stream":
-        return [[b"XADD", key, *entry] for entry in elements]
+    """Returns the commands that add `elements` to the hash, set, list or sorted set under `key`."""
     step = -1 if type_name == "zset" else 1
-    commands = [[_ADD[type_name], key, *(word for element in elements for word in element[:2][::step])]]
-    expiring: dict[int, list[bytes]] = {}
-    for field, _, at_ms in [element for element in elements if len(element) == 3]:
-        expiring.setdefault(min(int(at_ms), FIELD_EXPIRY_MS_MAX), []).append(field)
-    for time_ms, fields in expiring.items():
-        commands.append([b"HPEXPIREAT", key, b"%d" % time_ms, b"FIELDS", b"%d" % len(fields), *fields])
-    return commands
+    words = [word for element in elements for word in element[:2][::step]]
+    times = [(each[0], min(int(each[2]), FIELD_EXPIRY_MS_MAX)) for each in elements if len(each) == 3]
+    expire = [[b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", name] for name, at_ms in times]
+    return [[_ADD[type_name], key, *words], *expire]
 
 
-def _state_command(key: bytes, state: StreamCounters) -> Command:
-    """Returns the command that sets a stream's last id and counters."""
+def _create_command(key: bytes, state: StreamMetadata) -> Command:
+    """Returns the command that creates a stream without entries, but with its groups and their first pending entries."""
+    if not state.groups:
+        return [b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]
+    groups = [group._replace(pending=group.pending[: _restored_pending(state)]) for group in state.groups]
+    empty = CollectionPart(key, "stream", stream=StreamMetadata(b"0-0", state.entries_added, None, groups))
+    return [b"RESTORE", key, b"0", dump_collection("stream", [empty])]
+
+
+def _state_commands(key: bytes, state: StreamMetadata) -> Iterator[Command]:
+    """Yields the commands that follow a stream's entries: they add the other pending entries, and set the counters."""
+    for group in state.groups:
+        for entry_id, consumer, time_ms, deliveries in group.pending[_restored_pending(state) :]:
+            options = [b"TIME", b"%d" % time_ms, b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID"]
+            yield [b"XCLAIM", key, group.name, consumer, b"0", entry_id, *options]
     added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
     deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
-    return [b"XSETID", key, state.last_id, *added, *deleted]
+    yield [b"XSETID", key, state.last_id, *added, *deleted]
+
+
+def _restored_pending(state: StreamMetadata) -> int:
+    """Returns the share of `RESTORED_PENDING_MAX` that each group gets."""
+    return RESTORED_PENDING_MAX // len(state.groups)

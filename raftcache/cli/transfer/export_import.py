@@ -1,9 +1,9 @@
-"""`raftcache export` and `raftcache import`: the keys of one namespace as JSON lines, in the format of `lines`."""
+"""`raftcache export` and `raftcache import`: JSON lines in the format of `lines`, or else a `migration`."""
 
 import re
+from collections.abc import Iterable
 from functools import partial
 from itertools import chain
-from typing import IO
 
 import click
 
@@ -23,31 +23,46 @@ from raftcache.cli.transfer.databases import (
 from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
+from raftcache.cli.transfer.migration.rdb_import import import_rdb
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
-from raftcache.cli.transfer.parts import CollectionPart
 from raftcache.clock import SystemClock
+from raftcache.gateway.redis.rdb.files import HEADER
+from raftcache.gateway.redis.rdb.parts import CollectionPart
 
 LINE_BYTES_MAX = 256 << 20
 """The longest line that is read. It fits the largest element even if JSON escapes every byte as six characters."""
 CHANGED_SHOWN = 20
-_REDIS_FILE = re.compile(rb"REDIS\d{4}|VALKEY\d{3}|\*\d+\r\n")
-"""The beginning of an RDB file, or of an append-only file, of Redis or Valkey."""
+_SCHEMES = ("redis://", "rediss://")
+_APPEND_ONLY_FILE = re.compile(rb"\*\d+\r\n")
 
 
 @click.command()
+@click.argument("url", required=False)
 @click.option("--prefix", type=text_bytes, metavar="TEXT", help="Only keys that begin with it.")
 @keys_options
-def export(prefix: bytes | None, target: Target) -> None:
-    """Write keys as JSON lines.
+def export(url: str | None, prefix: bytes | None, target: Target) -> None:
+    """Write keys as JSON lines or to Redis.
 
     Exports one namespace, in key order. It is a scan, not a snapshot: `raftcache backup save` makes those. Keys with a lease are left
-    out, and a sliding TTL becomes a fixed one. If a large Redis collection changes while it is read, it is named, and the exit code is 1.
-    Here --timeout is the time for each request.
+    out, and a sliding TTL becomes a fixed one. Here --timeout is the time for each request.
+
+    To redis[s]://[USER@]HOST[:PORT] it copies all Redis databases and function libraries, and overwrites keys that exist. With /N
+    it copies only the namespace redis-N, or --namespace, into database N. It signs in as `raftcache import` does.
+
+    Exit code 1: a key was refused or evicted, or a large collection changed while it was read.
 
     \b
     raftcache export > keys.jsonl
     raftcache export --namespace sessions --prefix user: | gzip > users.jsonl.gz
+    raftcache export redis://localhost:6379
     """
+    if url is not None:
+        if not url.startswith(_SCHEMES):
+            raise click.UsageError("a URL begins with redis:// or rediss://; for a file, redirect the output")
+        from raftcache.cli.transfer.migration.redis_export import export_to_redis
+
+        export_to_redis(url, prefix, target)
+        return
     changed = _ChangedCollections()
     with translate_errors(writes=False), open_client(target) as client, AdminClient(target) as admin:
         exporter = Exporter(client, NamespaceCommands(admin, target.namespace), SystemClock().wall_ms)
@@ -62,58 +77,64 @@ def export(prefix: bytes | None, target: Target) -> None:
 
 @click.command("import")
 @click.argument("source", metavar="[FILE|URL]", default="-")
+@click.option("--database", type=click.IntRange(0), metavar="N", help="Only this database of an RDB file.")
 @click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
 @yes_option
 @keys_options
 @output_option
-def import_keys(source: str, resume: str, yes: bool, target: Target, output: str) -> None:
-    """Read keys from JSON lines or Redis.
+def import_keys(source: str, database: int | None, resume: str, yes: bool, target: Target, output: str) -> None:
+    """Read keys from JSON lines, an RDB file or Redis.
 
-    Takes what `raftcache export` writes, from FILE or standard input, and overwrites keys that exist. Lines that have expired are
-    skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request. The file names no namespace:
-    for Redis clients, give --namespace redis-N, which is created if it is missing.
+    It overwrites keys that exist, and skips those that have expired. It is not atomic, and may be repeated. It asks first if a
+    namespace may evict stored keys to make room. Here --timeout is the time for each request.
 
-    From redis[s]://[USER@]HOST[:PORT][/N] it copies the keys of database N with their TTLs, by default to the namespace
-    redis-N, where Redis clients find them. It asks for the password of USER, unless that is in REDISCLI_AUTH. This needs the extra `redis`.
+    JSON lines are what `raftcache export` writes. They name no namespace: for Redis clients, give --namespace redis-N.
 
-    It asks first if the namespace may evict stored keys to make room.
+    From an RDB file or redis[s]://[USER@]HOST[:PORT] it copies the function libraries, and each database N to the namespace redis-N,
+    which is created if it is missing. With /N or --database it copies only that database, and with --namespace by default only database 0.
+    It asks for the password of USER, unless that is in REDISCLI_AUTH. A URL needs the extra `redis`.
 
-    Exit code 1: keys were evicted, or something could not be copied, such as a hash whose fields have TTLs.
+    Exit code 1: keys were evicted, or something could not be copied, such as a key of a module.
 
     \b
-    raftcache import keys.jsonl
     raftcache import keys.jsonl --namespace redis-0
-    raftcache import redis://localhost:6379/0
+    raftcache import dump.rdb
+    raftcache import redis://localhost:6379
     zcat users.jsonl.gz | raftcache import --namespace sessions
     echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
     """
-    if source.startswith(("redis://", "rediss://")):
-        from raftcache.cli.transfer.redis_import import import_redis
+    if source.startswith(_SCHEMES):
+        if database is not None:
+            raise click.UsageError("name the database at the end of the URL, as in redis://localhost/2")
+        from raftcache.cli.transfer.migration.redis_import import import_redis
 
         import_redis(source, resume, target, output, yes=yes)
-    elif "://" in source:
+        return
+    if "://" in source:
         # The error for a missing file would quote the URL, with its password.
         raise click.UsageError("a URL begins with redis:// or rediss://")
-    elif resume:
-        raise click.UsageError("--resume is for an import from Redis")
+    if resume:
+        raise click.UsageError("--resume is for an import from a URL")
+    file = click.File("rb")(source, ctx=click.get_current_context())
+    first = file.readline(LINE_BYTES_MAX)
+    if HEADER.match(first):
+        import_rdb(first, file, database, target, output, yes=yes)
+    elif _APPEND_ONLY_FILE.match(first):
+        hint = "load it into a Redis, and import from that, or let Redis write an RDB file with BGSAVE"
+        raise CliError("this is an append-only file, which raftcache cannot read; nothing is imported", hint=hint)
+    elif database is not None:
+        raise click.UsageError("--database is for an RDB file")
     else:
-        _import_lines(click.File("rb")(source, ctx=click.get_current_context()), target, output, yes=yes)
+        lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
+        _import_lines(lines, target, output, yes=yes)
 
 
-def _import_lines(file: IO[bytes], target: Target, output: str, *, yes: bool) -> None:
+def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: bool) -> None:
     """Writes the keys in a file of JSON lines into the cluster, skips those that have expired, and prints both counts.
 
     Raises: `CliError` that names the first line or key that fails.
     """
     changed = _ChangedCollections()
-    first = file.readline(LINE_BYTES_MAX)
-    if _REDIS_FILE.match(first):
-        raise CliError(
-            "this is an RDB or append-only file of Redis, which raftcache cannot read; nothing is imported",
-            hint="load it into a Redis, as with `redis-server --port 6390 --dir . --dbfilename dump.rdb`\n"
-            "then run `raftcache import redis://localhost:6390/0`",
-        )
-    lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         prepare_namespace(admin, namespace, yes=yes)

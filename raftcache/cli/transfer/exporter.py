@@ -6,19 +6,13 @@ from typing import Any
 
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import printable
-from raftcache.cli.transfer.collection_reader import (
-    UnreadableKey,
-    add_field_expiries,
-    first_read,
-    read_parts,
-    whole_collection,
-)
+from raftcache.cli.transfer.collection_reader import UnreadableKey, read_parts, read_small
 from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
-from raftcache.cli.transfer.parts import CollectionPart
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.redis.rdb.parts import COLLECTION_TYPES, CollectionPart
 
 GROUP_KEYS = 64
 """The most keys that an export handles as one group. A single call reads the first elements of all collections in the
@@ -58,7 +52,7 @@ class Exporter:
         for group in groups:
             if unknown := [entry.key for entry, _ in group if entry.type == "unknown"]:
                 raise CliError(f"{printable(unknown[0][:80])} has a type of a newer release: upgrade this program")
-            small = self._small_collections([entry for entry, _ in group if entry.type not in ("string", "bitmap")])
+            small = read_small(self, {entry.key: entry.type for entry, _ in group if entry.type in COLLECTION_TYPES})
             for entry, at_ms in group:
                 if entry.lease:
                     self.leased += 1
@@ -83,26 +77,10 @@ class Exporter:
             self.exported += 1
             yield KeyLine(key, value, at_ms)
 
-    def _small_collections(self, entries: list[Entry]) -> dict[bytes, list[CollectionPart]]:
-        """Returns the parts of those collections among `entries` that one command reads whole. Raises: `CliError`."""
-        replies = self.read([first_read(entry.key, entry.type) for entry in entries]) if entries else []
-        small = {
-            entry.key: parts
-            for entry, reply in zip(entries, replies, strict=True)
-            if (parts := whole_collection(entry.key, entry.type, reply)) is not None
-        }
-        try:
-            add_field_expiries(self, [part for parts in small.values() for part in parts])
-        except UnreadableKey as error:
-            raise CliError(f"the TTLs of a hash cannot be read: {error}") from error
-        return small
-
     def _parts(self, entry: Entry) -> Iterator[CollectionPart]:
         """Yields the collection of `entry` in parts. Raises: `CliError`."""
         try:
-            for part in read_parts(self, entry.key, entry.type):
-                add_field_expiries(self, [part])
-                yield part
+            yield from read_parts(self, entry.key, entry.type)
         except UnreadableKey as error:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 

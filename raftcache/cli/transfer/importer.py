@@ -10,16 +10,16 @@ from typing import NoReturn
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT, to_cli_error
 from raftcache.cli.toolkit.output import printable
-from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
-from raftcache.cli.transfer.parts import CollectionPart
 from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX, ValueWriter
 from raftcache.client.model.ops import get, put
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.gateway.redis.rdb.parts import CollectionPart
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
 PROBE_EXPIRY_MS = 4_102_444_800_000
@@ -68,7 +68,7 @@ class Importer:
         self.expired = 0
         self._clock = clock
         self._default_ttl_ms = cache(commands.default_ttl_ms)
-        self._collections = CollectionWriter(commands, _raise_refusal)
+        self._collections = CollectionWriter(commands.write, _raise_refusal)
         self._values = ValueWriter(client, self._raise_value_failure)
         self._recent: dict[bytes, tuple[int, int]] = {}
         """Maps each key read since the last flush to `(line number, bytes of its plain value)`, for error messages. A
@@ -132,7 +132,7 @@ class Importer:
             return
         if isinstance(content, CollectionPart):
             left_ms = (self._default_ttl_ms() or None) if line.has_default_ttl else None
-            self._collections.write(content, CollectionTtl(left_ms, at_ms))
+            self._collections.write(content, KeyTtl(left_ms, at_ms))
             return
         forever = None if line.has_default_ttl else math.inf
         ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)

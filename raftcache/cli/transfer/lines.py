@@ -4,7 +4,6 @@
     {"key": {"text": "cart:1"}, "type": "hash", "elements": [["apples", "3"]], "expire_at_ms": null}
 
 `expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
-A field of a hash has its own such time as a third item, if it has a TTL.
 
 A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has
 `more`. So a line that is missing is noticed.
@@ -17,11 +16,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftcache.cli.toolkit.output import bytes_document
-from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart, Element, StreamCounters
+from raftcache.gateway.redis.rdb.parts import (
+    COLLECTION_TYPES,
+    CollectionPart,
+    ConsumerState,
+    Element,
+    GroupState,
+    PendingState,
+    StreamMetadata,
+)
 
 _VALUE_FIELDS = {"key", "value", "expire_at_ms"}
 _PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "part", "more", "changed"}
-_STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id"}
+_STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id", "groups"}
 
 
 @dataclass(slots=True)
@@ -54,7 +61,18 @@ def _part_fields(part: CollectionPart) -> dict[str, Any]:
     if (state := part.stream) is not None:
         fields |= {"last_id": state.last_id.decode(), "entries_added": state.entries_added}
         fields["max_deleted_id"] = state.max_deleted_id and state.max_deleted_id.decode()
+        if state.groups:
+            fields["groups"] = [
+                dict(zip(group._fields, _nested_document(group), strict=True)) for group in state.groups
+            ]
     return fields
+
+
+def _nested_document(value: Any) -> Any:
+    """Returns a number, bytes, or nested sequences of them in the types of JSON."""
+    if isinstance(value, bytes):
+        return _short_document(value)
+    return value if isinstance(value, int) else [_nested_document(each) for each in value]
 
 
 def _short_document(data: bytes) -> str | dict[str, str]:
@@ -93,10 +111,31 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
     parsed = [_parse_element(name, each) for each in elements]
     part = CollectionPart(key, name, parsed, number, bool(fields.get("more")), bool(fields.get("changed")))
     if "last_id" in fields:
-        part.stream = StreamCounters(
-            _parse_bytes(fields["last_id"]), added, None if deleted is None else _parse_bytes(deleted)
-        )
+        deleted_id, groups = None if deleted is None else _parse_bytes(deleted), fields.get("groups", [])
+        try:
+            part.stream = StreamMetadata(
+                _parse_bytes(fields["last_id"]), added, deleted_id, list(map(_parse_group, groups))
+            )
+        except (TypeError, KeyError) as error:
+            raise ValueError(f'each of "groups" has {", ".join(GroupState._fields)}, as in an export') from error
     return part
+
+
+def _parse_group(fields: dict[str, Any]) -> GroupState:
+    """Parses a consumer group. Raises: `ValueError`, `TypeError`, `KeyError`."""
+
+    def number(value: Any) -> int:
+        if not isinstance(value, int) or not -1 <= value < 1 << 63:
+            raise ValueError("a count or a time of a consumer group is no whole number from -1 on")
+        return value
+
+    consumers = [ConsumerState(_parse_bytes(name), *map(number, times)) for name, *times in fields["consumers"]]
+    pending = [
+        PendingState(_parse_bytes(entry_id), _parse_bytes(consumer), *map(number, numbers))
+        for entry_id, consumer, *numbers in fields["pending"]
+    ]
+    name, last_id = _parse_bytes(fields["name"]), _parse_bytes(fields["last_id"])
+    return GroupState(name, last_id, number(fields["entries_read"]), consumers, pending)
 
 
 def _parse_element(type_name: str, field: object) -> Element:
@@ -110,7 +149,7 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(field)]
         case "hash", [name, value]:
             return [_parse_bytes(name), _parse_bytes(value)]
-        case "hash", [name, value, str() | int() as at_ms] if int(str(at_ms)) >= 0:
+        case "hash", [name, value, str() | int() as at_ms] if int(at_ms) >= 0:
             return [_parse_bytes(name), _parse_bytes(value), b"%d" % int(at_ms)]
         case "zset", [member, str() | int() | float() as score] if not math.isnan(float(str(score))):
             return [_parse_bytes(member), repr(float(str(score))).encode()]
@@ -118,8 +157,7 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(word) for word in entry]
         case _:
             raise ValueError(
-                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, and "
-                "[ID, FIELD, VALUE, ...] in a stream"
+                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, and [ID, FIELD, VALUE, ...] in a stream"
             )
 
 

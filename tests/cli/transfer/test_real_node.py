@@ -166,14 +166,14 @@ def test_a_temporary_key_has_the_slot_and_the_prefix_of_its_key(key: bytes) -> N
 @pytest.mark.slow
 def test_a_file_that_lacks_a_part_changes_no_key(space: Space) -> None:
     """That holds if the file ends early, or lacks its first or a middle line. The whole file replaces the key."""
-    space.push("l", 200)
+    space.push("l", 1200)
     first, second, last = space.cli("export", "--prefix", "l").splitlines(keepends=True)
     space.redis("LTRIM l 0 0")
     for lines in (first + second, first + last, second + last):
         assert "missing" in space.cli("import", stdin=lines, code=ExitCode.FAILURE)
         assert (1, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
     space.cli("import", stdin=first + second + last)
-    assert ([b"%d" % at for at in range(200)], -1) == (space.redis("LRANGE l 0 -1"), space.redis("TTL l"))
+    assert ([b"%d" % at for at in range(1200)], -1) == (space.redis("LRANGE l 0 -1"), space.redis("TTL l"))
 
 
 @pytest.mark.slow
@@ -212,7 +212,7 @@ def test_a_bad_collection_leaves_its_key_as_it_was(space: Space, fields: dict[st
 @pytest.mark.slow
 def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the key would get only the later elements."""
-    space.push("l", 200)
+    space.push("l", 1200)
     lines, write = space.cli("export", "--prefix", "l"), CollectionWriter.write
 
     def evicting(writer: CollectionWriter, part: Any, ttl: Any) -> None:
@@ -222,13 +222,13 @@ def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: py
 
     monkeypatch.setattr(CollectionWriter, "write", evicting)
     assert "temporary key" in space.cli("import", stdin=lines, code=ExitCode.PRECONDITION)
-    assert (200, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
+    assert (1200, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
 
 
 @pytest.mark.slow
 def test_an_export_says_which_collection_has_changed(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     """So does an import of its file."""
-    space.push("l", 200)
+    space.push("l", 1200)
     lines: list[str] = []
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -397,9 +397,9 @@ def test_an_import_names_the_limit_that_a_large_value_needs(space: Space, mebiby
     assert "limits.value_bytes_max" in space.cli("import", code=ExitCode.USAGE, stdin=line)
 
 
-def test_an_rdb_file_is_recognised() -> None:
+def test_an_append_only_file_is_recognised() -> None:
     """The error says how to import its keys, and needs no cluster."""
-    assert "raftcache import redis://" in output_of("127.0.0.1:1", "import", stdin=b"REDIS0010\xfa\tredis-ver")
+    assert "BGSAVE" in output_of("127.0.0.1:1", "import", stdin=b"*2\r\n$6\r\nSELECT")
 
 
 @pytest.mark.slow

@@ -16,9 +16,8 @@ from redis import Redis, ResponseError
 
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.transfer import redis_import
 from raftcache.cli.transfer.collection_writer import CollectionWriter
-from raftcache.cli.transfer.redis_source import RedisSource
+from raftcache.cli.transfer.migration import redis_import, report
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -78,7 +77,7 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
     both.new.set("list", "kept")
     said = both.run("import", both.url, code=ExitCode.FAILURE)
     assert "imported 3 keys into namespace redis-2; skipped 0 keys of other types" in said
-    assert "5 keys could not be imported" in said
+    assert "5 items could not be copied" in said
     assert (b"kept", 4) == (both.new.get("list"), both.new.dbsize())
     assert [b"\0\r\n", b""] == both.new.mget(b"\xff\r\n", "mortal")
     assert (-1, 9000) == (both.new.ttl(b"\xff\r\n"), round(both.new.ttl("mortal"), -3))
@@ -125,13 +124,8 @@ def content(redis: Redis) -> dict[bytes, object]:
 def test_collections_arrive_whole_however_often_they_are_copied(both: Both, tmp_path: Path) -> None:
     """From Redis, and again through an export. No list is doubled, and no temporary key stays."""
     fill(both.old, 300)
-    both.old.xgroup_create("small:stream", "workers")
     both.new.set("small:list", "another type")
-    said = both.run("import", both.url, code=ExitCode.FAILURE)
-    assert ("imported 11 keys" in said, "b'small:stream' is copied without its 1 consumer group" in said) == (
-        True,
-        True,
-    )
+    assert "imported 11 keys" in both.run("import", both.url)
     assert content(both.old) == content(both.new)
     *lines, _ = both.run("export", "--namespace", "redis-2").splitlines()
     (tmp_path / "keys").write_text("\n".join(lines))
@@ -161,7 +155,7 @@ def test_elements_of_the_largest_size_are_copied(both: Both, tmp_path: Path) -> 
 @pytest.mark.slow
 def test_a_collection_that_changes_in_redis_is_named(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading a list in parts could skip or repeat elements then."""
-    both.old.rpush("list", *range(200))
+    both.old.rpush("list", *range(2000))
     write = CollectionWriter.write
     monkeypatch.setattr(CollectionWriter, "write", lambda *given: (both.old.lpop("list"), write(*given)))
     assert "the list b'list' changed while it was read" in both.run("import", both.url, code=ExitCode.FAILURE)
@@ -175,12 +169,13 @@ def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: p
 
     def note(line: str) -> None:
         notes.append(line)
-        if line.startswith("read"):
+        if re.match(r"read .*--resume \w+-2-[1-9]", line):
             both.old.client_kill_filter(_type="normal", skipme=True)
 
     with monkeypatch.context() as patch:
-        patch.setattr(redis_import, "PROGRESS_EVERY_NS", 0)
+        patch.setattr(report, "PROGRESS_EVERY_NS", 0)
         patch.setattr(redis_import, "note", note)
+        patch.setattr(report, "note", note)
         both.run("import", both.url, code=ExitCode.UNAVAILABLE)
     token = notes[-1].split()[-1]
     both.run("import", both.url, "--resume", token, "--namespace", "default", code=ExitCode.PRECONDITION)
@@ -203,29 +198,10 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both, tmp_path: Pa
 def test_a_resumed_import_remembers_its_losses(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run that ends the import fails, although it has refused no key itself."""
     both.old.mset({f"k{number}": number for number in range(600)})
-    monkeypatch.setattr(redis_import, "PROGRESS_EVERY_NS", 0)
+    monkeypatch.setattr(report, "PROGRESS_EVERY_NS", 0)
     said = both.run("import", url_of_user(both, "~app:*", "+@all"), code=ExitCode.FAILURE)
     token = re.findall(r"--resume (\S+)\)", said)[-1]
-    assert "could not be imported" in both.run("import", both.url, "--resume", token, code=ExitCode.FAILURE)
-
-
-def test_no_hash_field_outlives_its_ttl(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hash is refused if a field has a TTL, or may have one. HPTTL is imitated, because Redis has it only since 7.4."""
-    try_call = RedisSource.try_call
-
-    def with_field_ttls(source: RedisSource, *words: bytes) -> object:
-        if words[0] != b"HPTTL":
-            return try_call(source, *words)
-        ttls = [{b"expiring": 9000, b"expired": -2}.get(field, -1) for field in words[4:]]
-        return ResponseError("NOPERM") if words[1] == b"denied" else ttls
-
-    monkeypatch.setattr(RedisSource, "try_call", with_field_ttls)
-    hashes = {"small": ["expiring"], "large": [*range(510), "expiring"], "denied": [1], "gone": ["expired"]}
-    for key, fields in (hashes | {"kept": ["lasting", "expired"]}).items():
-        both.old.hset(key, mapping=dict.fromkeys(fields, 1))
-    said = both.run("import", both.url, code=ExitCode.FAILURE)
-    assert {"small", "large", "denied"} == set(re.findall(r"refused b'(\w+)'", said))
-    assert ([b"kept"], [b"lasting"]) == (both.new.keys(), both.new.hkeys("kept"))
+    assert "could not be copied" in both.run("import", both.url, "--resume", token, code=ExitCode.FAILURE)
 
 
 @pytest.mark.long
@@ -295,7 +271,7 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
             missing = both.run("import", both.url.removesuffix("2") + "9", code=ExitCode.PERMISSION)
     finally:
         both.run("auth", "disable")
-    assert ("17 keys could not be imported" in said, 17) == (True, len(both.new.keys("app:*")))
+    assert ("17 items could not be copied" in said, 17) == (True, len(both.new.keys("app:*")))
     assert "raftcache namespace create redis-9" in missing
 
 

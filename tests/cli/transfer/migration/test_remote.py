@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.transfer.redis_source import open_source
+from raftcache.cli.transfer.migration.remote import open_remote
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from raftcache.cli.transfer.redis_source import open_source
 )
 def test_a_malformed_url_is_refused(rest: str) -> None:
     """redis-py alone would read another database or host than the one that was meant."""
-    with pytest.raises(CliError, match="write the URL as") as raised, open_source(f"redis://{rest}", 1.0):
+    with pytest.raises(CliError, match="write the URL as") as raised, open_remote(f"redis://{rest}", 1.0):
         pass
     assert ExitCode.USAGE == raised.value.code
 
@@ -37,7 +37,7 @@ def test_a_redis_that_is_down_is_unavailable() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         url = f"redis://127.0.0.1:{closed.getsockname()[1]}"
-        with pytest.raises(CliError, match="Redis cannot be read") as raised, open_source(url, 10.0):
+        with pytest.raises(CliError, match="Redis cannot be reached") as raised, open_remote(url, 10.0):
             pass
     assert ExitCode.UNAVAILABLE == raised.value.code
 
@@ -45,8 +45,8 @@ def test_a_redis_that_is_down_is_unavailable() -> None:
 def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without redis-py the command says how to install it."""
     monkeypatch.setitem(sys.modules, "redis", None)
-    for module in ("redis_import", "redis_source"):
-        monkeypatch.delitem(sys.modules, f"raftcache.cli.transfer.{module}", raising=False)
+    for module in ("redis_import", "remote"):
+        monkeypatch.delitem(sys.modules, f"raftcache.cli.transfer.migration.{module}", raising=False)
     result = CliRunner().invoke(main, ["import", "redis://localhost", "--endpoints", "127.0.0.1:1"])
     assert (ExitCode.FAILURE, True) == (result.exit_code, "the extra [redis]" in result.output)
 
@@ -78,6 +78,6 @@ def test_connecting_sends_only_the_login(
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as server:
         listener.settimeout(10.0)
         received = server.submit(received_by, listener)
-        with open_source(f"redis://{login}127.0.0.1:{listener.getsockname()[1]}", 10.0):
+        with open_remote(f"redis://{login}127.0.0.1:{listener.getsockname()[1]}", 10.0):
             pass
         assert expected == received.result()

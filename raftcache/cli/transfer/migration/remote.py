@@ -1,9 +1,8 @@
-"""Reads a running Redis for `raftcache import`, through redis-py. Nothing is written to it.
+"""A connection to a running Redis or Valkey, through redis-py.
 
 Rules of this file:
-- An import of strings needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Collections also need
-  TYPE and the commands that read their type, for hashes HPTTL if Redis has it. Every other command may be
-  denied, renamed or missing.
+- An import writes nothing. For strings it needs only SCAN, MGET and PTTL, and SELECT for a database other than 0.
+  Collections also need TYPE and the commands that read their type. Every other command may be denied, renamed or missing.
 - It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
   silently.
 - Replies are read one at a time, so only one value of a page is in memory.
@@ -22,7 +21,8 @@ from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionE
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import has_terminal
-from raftcache.cli.transfer.collection_reader import UnreadableKey
+from raftcache.cli.transfer.collection_reader import is_unknown_command
+from raftcache.errors import InvalidRequest
 
 DATABASES_PROBED_MAX = 1024
 """The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
@@ -31,15 +31,15 @@ NO_TTL = -1
 _PASSWORD_HINT = "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it"
 
 
-class RedisSource:
-    """One database of a running Redis. Its methods raise `CliError`, whose message never has the password."""
+class RemoteRedis:
+    """A running Redis. Its methods raise `CliError`, whose message never has the password."""
 
-    def __init__(self, connection: Connection) -> None:
-        self.database = int(connection.db)
+    def __init__(self, connection: Connection, database: int | None) -> None:
+        self.database = database
+        """The database that the URL names, if it names one."""
         self.can_watch = True
         """False once Redis has denied WATCH or MULTI. The import may then miss that a key changes while it is read."""
-        self._has_field_ttls = True
-        """False once Redis has said that it lacks HPTTL, as it does before 7.4."""
+        self._selected = 0
         self._connection = connection
 
     def call(self, *words: bytes) -> Any:
@@ -67,28 +67,30 @@ class RedisSource:
         hello = self.try_call(b"HELLO", b"2")
         return isinstance(hello, list) and b"cluster" in hello
 
-    def other_databases(self, info: dict[str, str]) -> dict[int, int] | None:
-        """Returns `{database: number of keys}` for the other non-empty databases of this Redis, or None if the user
-        lacks the permission. `info` has the fields of INFO. If it is empty, the databases are queried one by one.
+    def database_sizes(self, info: dict[str, str]) -> dict[int, int] | None:
+        """Returns the number of keys of each database that has some, or None if the user lacks the permission. `info`
+        has the fields of INFO. If it is empty, the databases are queried one by one.
         """
-        if info:
-            found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=(\d+)", value)) for name, value in info.items()]
-            sizes: dict[int, int] | None = {int(name[1]): int(keys[1]) for name, keys in found if name and keys}
-        else:
-            sizes = self._probe_databases()
-        return sizes and {number: size for number, size in sizes.items() if size and number != self.database}
+        if not info:
+            return self._probe_databases()
+        found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=([1-9]\d*)", value)) for name, value in info.items()]
+        return {int(name[1]): int(keys[1]) for name, keys in found if name and keys}
+
+    def select(self, database: int) -> None:
+        """Makes the following commands use `database`."""
+        if database != self._selected:
+            self.call(b"SELECT", b"%d" % database)
+            self._selected = database
 
     def _probe_databases(self) -> dict[int, int] | None:
         """Returns the number of keys in each database by SELECT and DBSIZE, or None if either command is denied."""
-        sizes: dict[int, int] = {}
+        sizes: dict[int, Any] = {}
         for number in range(DATABASES_PROBED_MAX):
             if isinstance(self.try_call(b"SELECT", b"%d" % number), ResponseError):
                 break
-            sizes[number] = self.try_call(b"DBSIZE")
-        if not sizes:
-            return None
-        self.call(b"SELECT", b"%d" % self.database)
-        return sizes if all(isinstance(size, int) for size in sizes.values()) else None
+            self._selected, sizes[number] = number, self.try_call(b"DBSIZE")
+        is_known = sizes and all(isinstance(size, int) for size in sizes.values())
+        return {number: size for number, size in sizes.items() if size} if is_known else None
 
     def read_strings(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, int]]:
         """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key.
@@ -114,21 +116,25 @@ class RedisSource:
         replies = [self._receive() for _ in keys]
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
-    def field_ttls(self, key: bytes, fields: list[bytes]) -> list[int]:
-        """Returns the TTL of each of these fields of a hash, as PTTL does for keys. Raises: `UnreadableKey`."""
-        if self._has_field_ttls:
-            reply = self.try_call(b"HPTTL", key, b"FIELDS", b"%d" % len(fields), *fields)
-            if isinstance(reply, list):
-                return reply
-            if not re.search("unknown command|unsupported", str(reply), re.IGNORECASE):
-                raise UnreadableKey(str(reply))
-            self._has_field_ttls = False
-        return [NO_TTL] * len(fields)
-
     def read(self, commands: list[list[bytes]]) -> list[Any]:
         """Sends `commands` as one pipeline, and returns their replies, with a `ResponseError` for each error."""
         self._send(commands)
         return [self._receive() for _ in commands]
+
+    def write(self, commands: list[list[bytes]]) -> list[Any]:
+        """Runs `commands` as a transaction, and returns their replies.
+
+        Raises: `InvalidRequest` if Redis lacks or denies one of them; `CliError` if it takes no writes, as when it is full.
+        """
+        # A command that is refused before it is queued aborts the others. But without MULTI they would run at once.
+        self.call(b"MULTI")
+        *queued, replies = self.read([*commands, [b"EXEC"]])
+        for reply in (*queued, replies):
+            if isinstance(reply, NoPermissionError) or is_unknown_command(reply):
+                raise InvalidRequest(_to_cli_error(reply).message)
+            if isinstance(reply, ResponseError):
+                raise _to_cli_error(reply)
+        return list(replies)
 
     def watch(self, key: bytes) -> Callable[[], bool]:
         """Returns a function that tells whether `key` has changed since this call. If Redis denies WATCH or MULTI, the
@@ -158,8 +164,8 @@ class RedisSource:
 
 
 @contextmanager
-def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
-    """Connects to the Redis at `url`, logs in and selects the database. `timeout` is in seconds, for each step. The
+def open_remote(url: str, timeout: float) -> Iterator[RemoteRedis]:
+    """Connects to the Redis at `url` and logs in. `timeout` is in seconds, for each step. The
     password comes from REDISCLI_AUTH, or from a prompt if the URL names a user.
 
     Raises: `CliError`.
@@ -171,7 +177,6 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
     options: dict[str, Any] = {
         "host": parts.hostname,
         "port": parts.port or 6379,
-        "db": int(parts.path.lstrip("/") or 0),
         "username": user if password and user not in (b"", b"default") else None,
         "password": password,
         "protocol": 2,
@@ -185,7 +190,7 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
     except RedisError as error:
         raise _to_cli_error(error) from None
     try:
-        yield RedisSource(connection)
+        yield RemoteRedis(connection, int(parts.path[1:]) if parts.path[1:] else None)
     finally:
         connection.disconnect()  # type: ignore[no-untyped-call] # and this one
 
@@ -216,7 +221,7 @@ def _to_cli_error(error: RedisError) -> CliError:
     if isinstance(error, InvalidResponse):
         return CliError("the source does not speak Redis' protocol")
     if not isinstance(error, ResponseError | AuthenticationError):
-        return CliError(f"Redis cannot be read: {error}", code=ExitCode.UNAVAILABLE)
+        return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE)
     # Redis quotes the arguments of a command that it does not know, and those of AUTH are the password.
     text = str(error).partition(", with args")[0]
     if error.status_code and not text.startswith(error.status_code):

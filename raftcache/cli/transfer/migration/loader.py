@@ -1,0 +1,138 @@
+"""Writes the keys of Redis' databases into their namespaces, for the imports from a server and from a file."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.connect import open_client
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import note, plural, show
+from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
+from raftcache.cli.transfer.databases import check_no_evictions, eviction_count, is_database, prepare_namespace
+from raftcache.cli.transfer.importer import ClusterClock
+from raftcache.cli.transfer.migration.report import MigrationReport
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.value_writer import ValueWriter
+from raftcache.client.sync_client import Client
+from raftcache.clock import SystemClock
+from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
+
+
+class NamespaceLoader:
+    """Writes keys into one namespace. It counts those that have expired or are refused, and goes on.
+
+    The methods raise `RaftCacheError` and `CliError` for a failure that is not about one key.
+    """
+
+    def __init__(self, client: Client, commands: NamespaceCommands, report: MigrationReport) -> None:
+        self.cut_ttls = 0
+        self.values = ValueWriter(client, self._refuse)
+        self.collections = CollectionWriter(report.with_progress(commands.write), report.refuse)
+        self._report = report
+        self._clock = ClusterClock(client)
+
+    def write(self, key: bytes, content: bytes | CollectionPart, ttl: KeyTtl) -> None:
+        """Writes or buffers a string or the next part of a collection. A TTL beyond 100 years is shortened, as on the
+        Redis port.
+        """
+        left_ms, at_ms = ttl.left_now_ms(), ttl.at_ms
+        if (left_ms is not None and left_ms <= 0) or (at_ms is not None and self._clock.has_passed(at_ms)):
+            self._report.count(content, is_expired=True)
+            self.collections.abandon()
+            return
+        self._report.count(content)
+        if (at_ms - SystemClock().wall_ms() if at_ms else left_ms or 0) > TTL_MS_MAX:
+            left_ms, at_ms, ttl = TTL_MS_MAX, None, KeyTtl(TTL_MS_MAX)
+            self.cut_ttls += isinstance(content, bytes) or not content.more
+        if isinstance(content, CollectionPart):
+            self.collections.write(content, ttl)
+        elif not key:
+            self._report.refuse(key, "the key is empty")
+        else:
+            seconds = (left_ms or math.inf) / 1000
+            self.values.write(key, content, ttl=datetime.fromtimestamp(at_ms / 1000, UTC) if at_ms else seconds)
+
+    def flush(self) -> None:
+        """Sends all buffered keys."""
+        self.values.flush()
+        self.collections.flush()
+
+    def _refuse(self, key: bytes, error: RaftCacheError) -> None:
+        if not isinstance(error, InvalidRequest | PermissionDenied):
+            raise error
+        self._report.refuse(key, error)
+
+
+class DatabaseImport:
+    """One run of an import into the cluster `target`. It takes `database`, or else database 0 if `target` names a
+    namespace, or else all.
+    """
+
+    def __init__(self, admin: AdminClient, target: Target, database: int | None, *, yes: bool) -> None:
+        self.only = 0 if database is None and target.namespace else database
+        """The one database that is imported, or None for all and the function libraries."""
+        self.report = MigrationReport()
+        self.run_command = NamespaceCommands(admin, "").write
+        """Runs a command that belongs to no database."""
+        self._admin = admin
+        self._target = target
+        self._yes = yes
+        self._loaders: list[NamespaceLoader] = []
+        self._evictions_before: dict[str, int] = {}
+
+    def takes(self, database: int) -> bool:
+        """Returns whether `database` is to be imported, and has a namespace."""
+        return self.only in (None, database) and bool(self._target.namespace or is_database(f"redis-{database}"))
+
+    def written(self) -> int:
+        """Returns the number of keys that the cluster has acknowledged."""
+        return sum(loader.values.written + loader.collections.written for loader in self._loaders)
+
+    @contextmanager
+    def loading(self, database: int) -> Iterator[NamespaceLoader]:
+        """Prepares the namespace of `database`, yields its loader, and flushes that. Raises: `CliError`, `RaftCacheError`."""
+        target = replace(self._target, namespace=self._target.namespace or f"redis-{database}")
+        self._admin.restart_deadline()
+        prepare_namespace(self._admin, target.namespace, yes=self._yes)
+        self._evictions_before.setdefault(target.namespace, eviction_count(target))
+        with open_client(target) as client:
+            self._loaders.append(NamespaceLoader(client, NamespaceCommands(self._admin, target.namespace), self.report))
+            yield self._loaders[-1]
+            self._loaders[-1].flush()
+
+    def finish(self, sizes: dict[int, int] | None, libraries: int, output: str) -> None:
+        """Prints the result. `sizes` has the number of keys in each database of the source, if that is known, and
+        `libraries` its number of function libraries.
+
+        Raises: `CliError` if anything was left out, evicted or copied in part.
+        """
+        report = self.report
+        others = sizes and {number: size for number, size in sizes.items() if not self.takes(number)}
+        if cut_ttls := sum(loader.cut_ttls for loader in self._loaders):
+            note(f"shortened {plural(cut_ttls, 'TTL')} to 100 years")
+        for number, size in (others or {}).items():
+            text = f"left out: database {number} with {plural(size, 'key')}"
+            if self.only in (None, number):
+                report.lose("database", f"{text}; raftcache has 16, so import it alone, with --namespace")
+            else:
+                note(f"{text}; to import all, name no database and no namespace")
+        if libraries and self.only is not None:
+            note(f"left out: the function libraries ({libraries:,}), which come with an import of all databases")
+        names = list(self._evictions_before)
+        text = f"imported {report.summary(self.written())}"
+        text += f" into namespace{'s' * (len(names) > 1)} {', '.join(names)}" if names else ""
+        text += (
+            f"; skipped {plural(report.other_types, 'key')} of other types and {plural(report.expired, 'expired key')}"
+        )
+        counts = {"imported": self.written(), "expired": report.expired, "other_types": report.other_types}
+        counts |= {"refused": report.refused, "libraries": report.libraries}
+        left = None if others is None else {str(number): str(size) for number, size in others.items()}
+        show(output, "import", {name: str(count) for name, count in counts.items()} | {"other_databases": left}, text)
+        for name, count_before in self._evictions_before.items():
+            check_no_evictions(replace(self._target, namespace=name), count_before)
+        report.raise_if_lost()

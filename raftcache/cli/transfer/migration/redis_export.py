@@ -1,0 +1,77 @@
+"""`raftcache export redis://...`: copies namespaces into a running Redis. A key's TTL is copied as a duration."""
+
+from dataclasses import replace
+
+import click
+
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.connect import open_client
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import join_names, note, plural
+from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
+from raftcache.cli.transfer.databases import is_database
+from raftcache.cli.transfer.exporter import Exporter
+from raftcache.cli.transfer.migration.remote import open_remote
+from raftcache.cli.transfer.migration.report import LIST_LIBRARIES, MigrationReport
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.clock import SystemClock
+from raftcache.errors import InvalidRequest, PermissionDenied
+
+
+def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
+    """Copies the keys that begin with `prefix` from the cluster `target` into the Redis at `url`, and prints a summary.
+
+    Raises: `CliError`, also if some keys were refused, evicted or copied in part.
+    """
+    with translate_errors(writes=False), open_remote(url, target.timeout) as remote, AdminClient(target) as admin:
+        report, info = MigrationReport(), remote.info()
+        if remote.is_cluster_node(info):
+            hint = "export to a single Redis, and move its keys on with `redis-cli --cluster import`"
+            raise CliError("this is a node of a Redis Cluster", code=ExitCode.USAGE, hint=hint)
+        takes_all = remote.database is None and not target.namespace
+        listed = admin.namespaces("" if takes_all else target.namespace or f"redis-{remote.database}")
+        chosen = [each for each in listed if not takes_all or is_database(each.name)]
+        if others := [each.name for each in listed if each.keys and each not in chosen]:
+            note(f"left out: {join_names(others)}; to export a namespace that is no Redis database, give --namespace")
+        total = sum(each.keys for each in chosen)
+        report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
+        writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
+        for each in chosen:
+            remote.select(int(each.name.removeprefix("redis-")) if takes_all else remote.database or 0)
+            _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
+        if takes_all:
+            try:
+                (libraries,) = NamespaceCommands(admin, "").read([LIST_LIBRARIES])
+            except (InvalidRequest, PermissionDenied) as error:
+                libraries = error
+            report.copy_libraries(libraries, remote.write)
+        click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
+        if info.get("evicted_keys") != remote.info().get("evicted_keys"):
+            raise CliError(
+                "Redis is full, and has evicted keys meanwhile", hint="raise its maxmemory, and export again"
+            )
+        report.raise_if_lost()
+
+
+def _copy_namespace(
+    admin: AdminClient, source: Target, prefix: bytes | None, writer: CollectionWriter, report: MigrationReport
+) -> None:
+    now_ms = SystemClock().wall_ms
+    with open_client(source) as client:
+        exporter = Exporter(client, NamespaceCommands(admin, source.namespace), now_ms)
+        for line in exporter.lines(exporter.entries(prefix)):
+            key, content = line.key, line.content
+            ttl = KeyTtl(None if line.expire_at_ms is None else line.expire_at_ms - now_ms())
+            is_expired = ttl.left_ms is not None and ttl.left_ms <= 0
+            report.count(content, is_expired=is_expired)
+            if is_expired:
+                writer.abandon()
+            elif isinstance(content, bytes):
+                writer.add_to_batch(key, [[b"SET", key, content], ttl.command(key)])
+            else:
+                writer.write(content, ttl)
+    writer.flush()
+    if exporter.leased:
+        note(f"left out: {plural(exporter.leased, 'key')} of {source.namespace} with a lease")

@@ -1,0 +1,157 @@
+"""Data of every type goes from Redis or Valkey into a real node, and back."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from raftcache.cli import main
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.transfer import collection_writer
+from raftcache.cli.transfer.migration import report
+from raftcache.gateway.redis.rdb.encoding import FOOTER_BYTES, encode_string, encode_time
+from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
+from tests.framework.processes.cluster import running
+from tests.framework.processes.ports import free_port
+
+LIBRARY = b"#!lua name=greetings\nredis.register_function('hello', function() return 'hello' end)"
+
+
+@dataclass
+class Node:
+    endpoints: str
+    port: int
+
+    def run(self, *words: object, code: ExitCode = ExitCode.OK, stdin: bytes = b"") -> str:
+        result = CliRunner().invoke(main, [*map(str, words), "--endpoints", self.endpoints, "--timeout", "120s"], stdin)
+        assert code == result.exit_code, (result.output, result.exception)
+        return result.output
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    port = free_port()
+    settings = {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
+    with running(tmp_path_factory.mktemp("moving"), nodes=1, shards=2, settings=settings) as cluster:
+        yield Node(cluster.endpoints, port)
+
+
+@pytest.fixture
+def node(shared_node: Node) -> Node:
+    call(shared_node.port, 0, "FLUSHALL")
+    return shared_node
+
+
+def call(port: int, database: int, *words: object) -> object:
+    with connect(port, database) as client:
+        return client.execute_command(*words)
+
+
+def held(port: int, database: int) -> dict[bytes, object]:
+    with connect(port, database) as client:
+        return content(client.execute_command)
+
+
+def filled(port: int, database: int, size: int) -> dict[bytes, object]:
+    with connect(port, database) as client:
+        fill(client, f"{size}:", size)
+    return held(port, database)
+
+
+@pytest.mark.parametrize("size", [pytest.param(5, marks=pytest.mark.slow), pytest.param(1100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("source", ["server", "file"])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_all_databases_go_there_and_back(node: Node, tmp_path: Path, program: str, source: str, size: int) -> None:
+    """That includes the TTLs of keys and fields, consumer groups with all their times, and function libraries."""
+    with real_server(program, tmp_path) as port:
+        url, expected = f"redis://127.0.0.1:{port}", {0: filled(port, 0, 6), 15: filled(port, 15, size)}
+        call(port, 0, "FUNCTION", "LOAD", LIBRARY)
+        digest, libraries = call(port, 0, "DEBUG", "DIGEST"), call(port, 0, "FUNCTION", "LIST", "WITHCODE")
+        call(port, 0, "SAVE")
+        said = node.run("import", url if source == "server" else tmp_path / "dump.rdb")
+        assert "and 1 function library into namespaces redis-0, redis-15" in said
+        assert expected == {number: held(node.port, number) for number in expected}
+        assert b"hello" == call(node.port, 0, "FCALL", "hello", 0)
+        call(port, 0, "FLUSHALL")
+        call(port, 0, "FUNCTION", "FLUSH")
+        node.run("export", url)
+        assert expected == {number: held(port, number) for number in expected}
+        assert (digest, libraries) == (call(port, 0, "DEBUG", "DIGEST"), call(port, 0, "FUNCTION", "LIST", "WITHCODE"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_migrate_sends_keys_to_raftcache(node: Node, tmp_path: Path, program: str) -> None:
+    """The real server speaks to the Redis port itself."""
+    with real_server(program, tmp_path) as port:
+        expected = filled(port, 0, 5)
+        call(port, 0, "MIGRATE", "127.0.0.1", node.port, "", 3, 120_000, "KEYS", *expected)
+    assert expected == held(node.port, 3)
+
+
+def rdb_file(node: Node, expected: dict[bytes, object], *databases: int) -> bytes:
+    """Returns a file without a checksum, in which each of `databases` has the keys of database 0 and an expired one."""
+    keys = b"\xfc" + encode_time(5) + b"\x02\x04gone\x01\x01a"
+    for key in expected:
+        payload, at_ms = call(node.port, 0, "DUMP", key), call(node.port, 0, "PEXPIRETIME", key)
+        assert isinstance(payload, bytes)
+        assert isinstance(at_ms, int)
+        keys += (
+            (b"\xfc" + encode_time(at_ms)) * (at_ms > 0) + payload[:1] + encode_string(key) + payload[1:-FOOTER_BYTES]
+        )
+    return b"REDIS0012" + b"".join(bytes([0xFE, number]) + keys for number in databases) + b"\xff" + bytes(8)
+
+
+def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Database 16 has no namespace, so it must be imported alone. A file that is cut off fails."""
+    expected = filled(node.port, 0, 5)
+    data = rdb_file(node, expected, 1, 16)
+    monkeypatch.setattr(report, "PROGRESS_EVERY_NS", 0)
+    said = node.run("import", stdin=data, code=ExitCode.FAILURE)
+    assert re.search(r"(?s)read 1 key.*left out: database 16 with 13 keys.*imported 12 keys.* 1 expired key", said), (
+        said
+    )
+    node.run("import", "--database", 16, "--namespace", "redis-2", stdin=data)
+    assert expected == held(node.port, 1) == held(node.port, 2)
+    assert "ends too early" in node.run("import", stdin=data[:40], code=ExitCode.FAILURE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["lines", "url"])
+def test_an_export_carries_groups_and_field_ttls(node: Node, way: str) -> None:
+    """The URL leads to another database of the same node."""
+    expected = filled(node.port, 0, 300)
+    if way == "url":
+        node.run("export", f"redis://127.0.0.1:{node.port}/1", "--namespace", "redis-0")
+    else:
+        *lines, _ = node.run("export", "--namespace", "redis-0").splitlines()
+        node.run("import", "--namespace", "redis-1", stdin="\n".join(lines).encode())
+    assert expected == held(node.port, 1)
+
+
+@pytest.mark.slow
+def test_pending_entries_beyond_one_payload_are_claimed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They keep their consumers, times and counts."""
+    monkeypatch.setattr(collection_writer, "RESTORED_PENDING_MAX", 4)
+    filled(node.port, 0, 9)
+    node.run("export", f"redis://127.0.0.1:{node.port}/1", "--namespace", "redis-0", "--prefix", "9:stream")
+    infos = [str(call(node.port, number, "XINFO", "STREAM", "9:stream", "FULL")) for number in (0, 1)]
+    assert 1 == len({re.sub(r"-time', \d+", "", info) for info in infos})
+
+
+@pytest.mark.slow
+def test_an_export_names_what_redis_refuses(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A denied command costs only the keys that need it, and leaves no temporary key. A full Redis ends the export."""
+    expected = filled(node.port, 0, 5)
+    with real_server("redis-server", tmp_path) as port:
+        call(port, 0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-hpexpireat", "-xsetid")
+        monkeypatch.setenv("REDISCLI_AUTH", "secret")
+        said = node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
+        refused = {key.encode() for key in re.findall(r"refused b'(.*?)'", said)}
+        assert {b"5:timed", b"5:stream", b"5:log", b"5:empty", b"5:unused"} == refused
+        assert {key: value for key, value in expected.items() if key not in refused} == held(port, 0)
+        call(port, 0, "CONFIG", "SET", "maxmemory", 1)
+        assert "maxmemory" in node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
