@@ -1,0 +1,1 @@
+"""Tests of pub/sub and keyspace events."""
