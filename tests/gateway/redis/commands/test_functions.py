@@ -151,6 +151,7 @@ def test_only_administrators_supply_code_that_others_run() -> None:
     assert ("root", "redis.function|load", "ok") in servers.audited("change")
 
 
+@pytest.mark.interpreted
 def test_a_user_who_is_deleted_during_a_load_changes_nothing() -> None:
     """Its connection then has the user id of nobody, which is also the owner of shared libraries."""
     servers = SecuredServers()

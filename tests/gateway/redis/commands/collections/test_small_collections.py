@@ -30,6 +30,7 @@ def test_a_small_collection_keeps_the_order_of_insertion() -> None:
     assert [10, 10] == [len(reply[1]) for reply in wire.pipeline("SSCAN s 0", "HSCAN h 0 NOVALUES")]
 
 
+@pytest.mark.interpreted
 def test_the_order_outlasts_the_highest_number() -> None:
     """A hash whose fields come and go reaches the end of the numbers of arrival, and is then numbered anew."""
     fields = FieldMap(new_collection(ValueType.HASH, bytes(16), StoredCollection(ValueType.HASH, 64), 64))
