@@ -33,7 +33,9 @@ LINE_BYTES_MAX = 256 << 20
 """The longest line that is read. It fits the largest element even if JSON escapes every byte as six characters."""
 CHANGED_SHOWN = 20
 _SCHEMES = ("redis://", "rediss://")
-_APPEND_ONLY_FILE = re.compile(rb"\*\d+\r\n")
+_APPEND_ONLY_FILE = re.compile(rb"(\*|#TS:)\d+\r\n|file .+ seq \d+ type ")
+"""The first line of an append-only file, or of its manifest."""
+_GZIP = b"\x1f\x8b"
 
 
 @click.command()
@@ -100,6 +102,7 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
     raftcache import keys.jsonl --namespace redis-0
     raftcache import dump.rdb
     raftcache import redis://localhost:6379
+    redis-cli --rdb - | raftcache import
     zcat users.jsonl.gz | raftcache import --namespace sessions
     echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
     """
@@ -122,9 +125,13 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
     elif _APPEND_ONLY_FILE.match(first):
         hint = "load it into a Redis, and import from that, or let Redis write an RDB file with BGSAVE"
         raise CliError("this is an append-only file, which raftcache cannot read; nothing is imported", hint=hint)
+    elif first.startswith(_GZIP):
+        raise CliError("the input is compressed; nothing is imported", hint="zcat FILE | raftcache import")
     elif database is not None:
         raise click.UsageError("--database is for an RDB file")
     else:
+        if not first:
+            note("the input is empty")
         lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
         _import_lines(lines, target, output, yes=yes)
 

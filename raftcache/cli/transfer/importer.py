@@ -110,7 +110,7 @@ class Importer:
             hint = (
                 "the keys before it are imported"
                 if done
-                else "nothing is imported; FILE must be uncompressed JSON lines"
+                else "nothing is imported; FILE must be uncompressed JSON lines, or an RDB file"
             )
             raise CliError(f"line {done + 1}: {error}", hint=hint) from error
         self._flush()

@@ -158,7 +158,7 @@ def test_a_collection_that_changes_in_redis_is_named(both: Both, monkeypatch: py
     both.old.rpush("list", *range(2000))
     write = CollectionWriter.write
     monkeypatch.setattr(CollectionWriter, "write", lambda *given: (both.old.lpop("list"), write(*given)))
-    assert "the list b'list' changed while it was read" in both.run("import", both.url, code=ExitCode.FAILURE)
+    assert "the list list changed while it was read" in both.run("import", both.url, code=ExitCode.FAILURE)
 
 
 @pytest.mark.slow
@@ -239,7 +239,7 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
         assert [b"1"] == both.new.lrange("list", 0, -1)
         assert "left out: database 13 with 3 keys;" in said
     else:
-        assert "left out b'list': its type is unknown" in said
+        assert "left out the key list: its type is unknown" in said
         assert "other databases may have keys" in said
 
 
@@ -247,7 +247,7 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     """SCAN lists them all the same. They fail the command, and stop no others."""
     both.old.mset({"app:1": 1, "secret": 2})
     said = both.run("import", url_of_user(both, "~app:*", "+@read", "+select"), code=ExitCode.FAILURE)
-    assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
+    assert ("refused the key secret: Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
 @pytest.mark.slow

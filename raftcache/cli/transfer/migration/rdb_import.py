@@ -41,8 +41,8 @@ def import_rdb(head: bytes, file: IO[bytes], database: int | None, target: Targe
         except RdbError as error:
             raise CliError(
                 f"the RDB file cannot be read: {error}; stopped after {plural(run.written(), 'key')}",
-                hint="if the file is damaged, imported keys may be wrong too\n"
-                "if Redis can load it, import from that Redis: raftcache import redis://HOST",
+                hint="if the file is damaged, imported keys may be wrong too\n" * bool(run.written())
+                + "if Redis can load it, import from that Redis: raftcache import redis://HOST",
             ) from error
         for code in libraries if run.only is None else ():
             run.report.copy_library(code, run.run_command)

@@ -38,8 +38,12 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
         total = sum(each.keys for each in chosen)
         report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
         writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
+        sizes = remote.database_sizes(info) or {}
         for each in chosen:
-            remote.select(int(each.name.removeprefix("redis-")) if takes_all else remote.database or 0)
+            number = int(each.name.removeprefix("redis-")) if takes_all else remote.database or 0
+            if size := sizes.get(number):
+                note(f"Redis already has {plural(size, 'key')} in database {number}; keys that are not exported stay")
+            remote.select(number)
             _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
         if takes_all:
             try:

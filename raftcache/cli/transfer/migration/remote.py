@@ -3,7 +3,7 @@
 Rules of this file:
 - An import writes nothing. For strings it needs only SCAN, MGET and PTTL, and SELECT for a database other than 0.
   Collections also need TYPE and the commands that read their type. Every other command may be denied, renamed or missing.
-- It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
+- An import uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
   silently.
 - Replies are read one at a time, so only one value of a page is in memory.
 """
@@ -55,9 +55,13 @@ class RemoteRedis:
         return self._receive()
 
     def info(self) -> dict[str, str]:
-        """Returns the fields of Redis' INFO by name, or an empty dict if Redis refuses the command."""
+        """Returns the fields of Redis' INFO by name, or an empty dict if Redis refuses the command. Raises: `CliError`
+        for a sentinel, which would look like an empty Redis.
+        """
         reply = self.try_call(b"INFO")
         lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
+        if "redis_mode:sentinel" in lines or "server_mode:sentinel" in lines:
+            raise CliError("this is a sentinel, which has no keys", code=ExitCode.USAGE, hint="name its master")
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
@@ -228,4 +232,6 @@ def _to_cli_error(error: RedisError) -> CliError:
         text = f"{error.status_code} {text}"
     denied = isinstance(error, AuthenticationError | NoPermissionError)
     hint = _PASSWORD_HINT if isinstance(error, AuthenticationError) else ""
+    if "without any password" in text:
+        hint = "this Redis has no password: unset REDISCLI_AUTH"
     return CliError(f"Redis says: {text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE, hint=hint)

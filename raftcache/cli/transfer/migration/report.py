@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.output import note, plural
+from raftcache.cli.toolkit.output import note, plural, printable
 from raftcache.cli.transfer.collection_reader import by_name, is_unknown_command
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied
@@ -42,7 +42,7 @@ class MigrationReport:
         if isinstance(content, CollectionPart):
             self.elements += len(content.elements)
             if content.changed and not is_expired:
-                name = f"the {content.type} {content.key[:80]!r}"
+                name = f"the {content.type} {printable(content.key[:80])}"
                 self.lose("changed", f"{name} changed while it was read; stop the writers, and copy it again")
         self.maybe_show_progress()
 
@@ -69,7 +69,7 @@ class MigrationReport:
             reply = error
         if isinstance(reply, Exception):
             first_line = code[:80].partition(b"\n")[0]
-            self.lose("library", f"refused the function library {first_line!r}: {reply}")
+            self.lose("library", f"refused the function library {printable(first_line)}: {reply}")
         else:
             self.libraries += 1
 
@@ -83,12 +83,12 @@ class MigrationReport:
     def refuse(self, key: bytes, reason: object) -> None:
         """Counts a key that cannot be read or written."""
         self.refused += 1
-        self.lose("refused", f"refused {key[:80]!r}: {reason}")
+        self.lose("refused", f"refused the key {printable(key[:80])}: {reason}")
 
     def leave_out(self, key: bytes, type_name: str) -> None:
         """Counts a key of a type that raftcache lacks."""
         self.other_types += 1
-        self.lose(type_name, f"left out {key[:80]!r}: its type is {type_name}")
+        self.lose(type_name, f"left out the key {printable(key[:80])}: its type is {type_name}")
 
     def lose(self, cause: str, text: str) -> None:
         """Counts something that was left out or copied in part, and prints `text` for the first few of each `cause`."""

@@ -20,6 +20,10 @@ _EXPIRY_MS, _EXPIRY_SECONDS, _SELECT, _END = 0xFC, 0xFD, 0xFE, 0xFF
 _HINTS: Final = {0xF4: 3, 0xF8: 1, 0xFB: 2}
 """How many lengths follow the opcodes for the size of a slot, the idle time of a key, and the size of a database."""
 _FIRST_VERSION_WITH_CHECKSUM: Final = 5
+_APPEND_ONLY: Final = ((b"aof-base", b"1"), (b"aof-preamble", b"1"))
+"""The metadata of the RDB data with which an append-only file begins, since Redis 7 and before it."""
+_END_MARK_BYTES: Final = 40
+"""The number of hexadecimal digits that `redis-cli --rdb -` leaves behind the checksum."""
 _MODULE_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
 
@@ -63,8 +67,11 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None])
         # With `rdbchecksum no` Redis writes zeros.
         if reader.checksum().to_bytes(8, "little") != (stated := reader.take(8)) and any(stated):
             raise RdbError("the checksum is wrong")
-    if not reader.is_at_end():
-        raise RdbError("more data follows the end, as in an append-only file")
+    rest = b""
+    while len(rest) <= _END_MARK_BYTES and not reader.is_at_end():
+        rest += reader.take(1)
+    if rest and not re.fullmatch(rb"[0-9a-f]{%d}" % _END_MARK_BYTES, rest):
+        raise RdbError("more data follows the end")
 
 
 def _skip_hint(reader: RdbReader, opcode: int) -> bool:
@@ -75,8 +82,8 @@ def _skip_hint(reader: RdbReader, opcode: int) -> bool:
     elif opcode == _FREQUENCY:
         reader.byte()
     elif opcode == _METADATA:
-        reader.string()
-        reader.string()
+        if (reader.string(), reader.string()) in _APPEND_ONLY:
+            raise RdbError("it is the start of an append-only file, and lacks the later writes")
     elif opcode == _MODULE_DATA:
         _skip_module(reader)
     else:

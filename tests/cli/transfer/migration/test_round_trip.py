@@ -1,5 +1,6 @@
 """Data of every type goes from Redis or Valkey into a real node, and back."""
 
+import gzip
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from raftcache.cli.transfer import collection_writer
 from raftcache.cli.transfer.migration import report
 from raftcache.gateway.redis.rdb.encoding import FOOTER_BYTES, encode_string, encode_time
 from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
-from tests.framework.processes.cluster import running
+from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
 LIBRARY = b"#!lua name=greetings\nredis.register_function('hello', function() return 'hello' end)"
@@ -24,6 +25,7 @@ LIBRARY = b"#!lua name=greetings\nredis.register_function('hello', function() re
 class Node:
     endpoints: str
     port: int
+    sentinel_port: int
 
     def run(self, *words: object, code: ExitCode = ExitCode.OK, stdin: bytes = b"") -> str:
         result = CliRunner().invoke(main, [*map(str, words), "--endpoints", self.endpoints, "--timeout", "120s"], stdin)
@@ -33,10 +35,11 @@ class Node:
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    port = free_port()
+    port, sentinel_port = free_port(), free_port()
     settings = {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
+    settings["listen.redis_sentinel"] = f"127.0.0.1:{sentinel_port}"
     with running(tmp_path_factory.mktemp("moving"), nodes=1, shards=2, settings=settings) as cluster:
-        yield Node(cluster.endpoints, port)
+        yield Node(cluster.endpoints, port, sentinel_port)
 
 
 @pytest.fixture
@@ -150,8 +153,41 @@ def test_an_export_names_what_redis_refuses(node: Node, tmp_path: Path, monkeypa
         call(port, 0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-hpexpireat", "-xsetid")
         monkeypatch.setenv("REDISCLI_AUTH", "secret")
         said = node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
-        refused = {key.encode() for key in re.findall(r"refused b'(.*?)'", said)}
+        refused = {key.encode() for key in re.findall(r"refused the key (.*?): ", said)}
         assert {b"5:timed", b"5:stream", b"5:log", b"5:empty", b"5:unused"} == refused
         assert {key: value for key, value in expected.items() if key not in refused} == held(port, 0)
         call(port, 0, "CONFIG", "SET", "maxmemory", 1)
         assert "maxmemory" in node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_no_part_of_an_append_only_file_is_imported(node: Node, tmp_path: Path, program: str) -> None:
+    """Its first part is a valid RDB file, but lacks the newest writes."""
+    with real_server(program, tmp_path) as port:
+        call(port, 0, "SET", "old", 1)
+        call(port, 0, "CONFIG", "SET", "appendonly", "yes")
+        wait_until(lambda: any(tmp_path.glob("appendonlydir/app*.manifest")), "the first rewrite")
+        call(port, 0, "SET", "new", 1)
+        said = [node.run("import", part, code=ExitCode.FAILURE) for part in tmp_path.glob("appendonlydir/*")]
+    assert ([True] * 3, {}) == (["append-only file" in each for each in said], held(node.port, 0))
+
+
+@pytest.mark.slow
+def test_mistakes_are_named(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are compressed or empty input, an export into a Redis that has keys, and a needless password."""
+    assert "zcat" in node.run("import", stdin=gzip.compress(b"REDIS0012"), code=ExitCode.FAILURE)
+    assert "the input is empty" in node.run("import")
+    with real_server("redis-server", tmp_path) as port:
+        call(node.port, 0, "SET", "new", 1)
+        call(port, 0, "SET", "old", 1)
+        assert "already has 1 key in database 0" in node.run("export", f"redis://127.0.0.1:{port}")
+        monkeypatch.setenv("REDISCLI_AUTH", "needless")
+        assert "unset REDISCLI_AUTH" in node.run("import", f"redis://127.0.0.1:{port}", code=ExitCode.PERMISSION)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["import", "export"])
+def test_a_sentinel_is_refused(node: Node, command: str) -> None:
+    """An import would find no keys there, and report success."""
+    assert "a sentinel" in node.run(command, f"redis://127.0.0.1:{node.sentinel_port}", code=ExitCode.USAGE)

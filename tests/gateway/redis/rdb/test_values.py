@@ -106,6 +106,14 @@ def test_a_file_is_read_past_modules_and_hints() -> None:
     found = list(read_file(data[:20], BytesIO(data[20:]), libraries.append))
     assert [(3, b"m", 2000), (3, b"s", None), (3, b"k", None)] == [(x.database, x.key, x.expire_at_ms) for x in found]
     assert ("ReJSON-RL", b"v", [b"code"]) == (found[0].content, found[2].content, libraries)
-    for damaged in (data[:-1] + b"\1", data + b"*1\r\n", data[:-9], b"REDIS0079\xff" + bytes(8)):
+    end_mark = b"0f" * 20  # As `redis-cli --rdb -` prints it.
+    assert 3 == len(list(read_file(data + end_mark, BytesIO(), libraries.append)))
+    for damaged in (
+        data[:-1] + b"\1",
+        data + b"*1\r\n",
+        data + end_mark + b"0",
+        data[:-9],
+        b"REDIS0079\xff" + bytes(8),
+    ):
         with pytest.raises(RdbError):
             list(read_file(damaged, BytesIO(), libraries.append))
