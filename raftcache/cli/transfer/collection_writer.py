@@ -221,7 +221,8 @@ def temporary_key(key: bytes) -> bytes:
     """Returns a random key that begins like `key` and has the same slot."""
     head, slot = key[:TEMPORARY_PREFIX_BYTES] + TEMPORARY_MARK + secrets.token_hex(8).encode(), slot_of(key)
     if b"{" not in head:
-        return head + tag_of(slot)
+        # The key is its own tag where possible, because clients that list keys may expect text.
+        return head + (b"{%b}" % key if key and key in head and b"}" not in key else tag_of(slot))
     return next(each for each in (head + b"%x" % number for number in count()) if slot_of(each) == slot)
 
 

@@ -113,6 +113,9 @@ class Importer:
                 else "nothing is imported; FILE must be uncompressed JSON lines, or an RDB file"
             )
             raise CliError(f"line {done + 1}: {error}", hint=hint) from error
+        except KeyboardInterrupt:
+            self._collections.abandon()
+            raise
         self._flush()
 
     def _add(self, number: int, line: KeyLine) -> None:

@@ -19,6 +19,7 @@ from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.sync_client import Client
 from raftcache.clock import SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.rdb.encoding import RdbError
 from raftcache.gateway.redis.rdb.parts import CollectionPart
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
@@ -102,7 +103,11 @@ class DatabaseImport:
         self._evictions_before.setdefault(target.namespace, eviction_count(target))
         with open_client(target) as client:
             self._loaders.append(NamespaceLoader(client, NamespaceCommands(self._admin, target.namespace), self.report))
-            yield self._loaders[-1]
+            try:
+                yield self._loaders[-1]
+            except (KeyboardInterrupt, RdbError):
+                self._loaders[-1].collections.abandon()
+                raise
             self._loaders[-1].flush()
 
     def finish(self, sizes: dict[int, int] | None, libraries: int, output: str) -> None:

@@ -55,9 +55,5 @@ def _copy_key(saved: FileKey, loader: NamespaceLoader, report: MigrationReport) 
     elif isinstance(saved.content, bytes):
         loader.write(saved.key, saved.content, KeyTtl(at_ms=saved.expire_at_ms))
     else:
-        try:
-            for part in saved.content:
-                loader.write(saved.key, part, KeyTtl(at_ms=saved.expire_at_ms))
-        except RdbError:
-            loader.collections.abandon()
-            raise
+        for part in saved.content:
+            loader.write(saved.key, part, KeyTtl(at_ms=saved.expire_at_ms))

@@ -44,7 +44,12 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             if size := sizes.get(number):
                 note(f"Redis already has {plural(size, 'key')} in database {number}; keys that are not exported stay")
             remote.select(number)
-            _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
+            try:
+                _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
+            except KeyboardInterrupt:
+                remote.reconnect()
+                writer.abandon()
+                raise
         if takes_all:
             try:
                 (libraries,) = NamespaceCommands(admin, "").read([LIST_LIBRARIES])

@@ -86,6 +86,11 @@ class RemoteRedis:
             self.call(b"SELECT", b"%d" % database)
             self._selected = database
 
+    def reconnect(self) -> None:
+        """Makes the next command open a new connection to the same database, free of unread replies."""
+        self._connection.disconnect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+        self._connection.db = self._selected
+
     def _probe_databases(self) -> dict[int, int] | None:
         """Returns the number of keys in each database by SELECT and DBSIZE, or None if either command is denied."""
         sizes: dict[int, Any] = {}

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -191,3 +192,27 @@ def test_mistakes_are_named(node: Node, tmp_path: Path, monkeypatch: pytest.Monk
 def test_a_sentinel_is_refused(node: Node, command: str) -> None:
     """An import would find no keys there, and report success."""
     assert "a sentinel" in node.run(command, f"redis://127.0.0.1:{node.sentinel_port}", code=ExitCode.USAGE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["lines", "import", "export"])
+def test_an_interrupt_leaves_no_temporary_key(node: Node, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    """Ctrl-C comes between the two parts of a list that is copied from database 0 to database 1."""
+    call(node.port, 0, "RPUSH", "list", *range(600))
+    url, write = f"redis://127.0.0.1:{node.port}", collection_writer.CollectionWriter.write
+    words = {
+        "lines": ["import", "--namespace", "redis-1"],
+        "import": ["import", f"{url}/0", "--namespace", "redis-1"],
+        "export": ["export", f"{url}/1", "--namespace", "redis-0"],
+    }
+    *lines, _ = node.run("export", "--namespace", "redis-0").splitlines()
+
+    def write_and_interrupt(*arguments: Any) -> None:
+        write(*arguments)
+        (temporary,) = held(node.port, 1)
+        assert temporary.isascii()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(collection_writer.CollectionWriter, "write", write_and_interrupt)
+    node.run(*words[way], stdin="\n".join(lines).encode(), code=ExitCode.INTERRUPTED)
+    assert {} == held(node.port, 1)
