@@ -23,7 +23,6 @@ from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
 from raftcache.gateway.redis.rdb.parts import (
-    FIELD_EXPIRY_MS_MAX,
     PART_BYTES_MAX,
     PART_ELEMENTS_MAX,
     CollectionPart,
@@ -34,6 +33,7 @@ from raftcache.gateway.redis.rdb.parts import (
 )
 from raftcache.gateway.redis.rdb.values import dump_collection
 from raftcache.statemachine.model.slots import slot_of, tag_of
+from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
 TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400

@@ -9,6 +9,7 @@ The state has a fixed size, so removing entries never needs quota. Backups conta
 """
 
 from collections.abc import Iterator
+from struct import Struct
 from typing import Final
 
 from raftcache.statemachine.collections.collection import Collection
@@ -16,6 +17,8 @@ from raftcache.statemachine.collections.nodes import decode_fields, encode_field
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 STREAM_ID_BYTES: Final = 16
+ID_PARTS: Final = Struct(">QQ")
+"""The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
 ZERO_ID: Final = bytes(16)
 """The id 0-0, which is below that of every entry. Ids are compared as byte strings."""
 MAX_ID: Final = b"\xff" * 16

@@ -86,6 +86,8 @@ class FieldTimes:
         return max(1, time_ms + self.offset_ms) if time_ms else 0
 
 
+FIELD_EXPIRY_MS_MAX: Final = (1 << 46) - 1
+"""The latest Unix time that Redis' HPEXPIREAT accepts, in the year 4199."""
 _FIELD_TIMES: Final = Struct(">BqqqqQ")
 FIELD_TIMES_BYTES: Final[int] = _FIELD_TIMES.size
 _FIELD_TIMES_MARK: Final = 0xC1

@@ -29,7 +29,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
-from raftcache.gateway.redis.blocking.messages import TICK_NS, KeyWaiter
+from raftcache.gateway.redis.blocking.messages import TICK_NS, WOKEN_ATTEMPTS_MAX, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER
@@ -45,10 +45,6 @@ from raftcache.statemachine.model.slots import slot_in, slots_in
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
 """How long a blocking command waits for a leader to answer its first attempt, even if its own timeout is shorter.
 Otherwise it could time out with nil although its key has an element.
-"""
-WOKEN_ATTEMPTS_MAX: Final = 128
-"""The most attempts of woken commands that may be in flight to one shard. One XADD may wake thousands of clients, but a
-node can have only 1,024 requests in flight to another.
 """
 WAITED_KEY_BYTES: Final = 512
 """The memory that is counted against a blocked client for each key for which it waits. Most of that memory is on the

@@ -23,6 +23,10 @@ SILENCE_NS: Final[int] = 1_000 * NS_PER_MS
 """How long a leader's response or a node's next `WaiterUpdate` may be overdue before the other side gives up their
 series of updates. It is about an election timeout.
 """
+WOKEN_ATTEMPTS_MAX: Final = 128
+"""The most attempts of woken commands that may be in flight to one shard. One XADD may wake thousands of clients, but a
+node can have only 1,024 requests in flight to another. A batch hands off to no more, and wakes the rest after its commit.
+"""
 
 
 class KeyWaiter(Struct, array_like=True):

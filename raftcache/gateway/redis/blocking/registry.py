@@ -10,7 +10,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.gateway.redis.blocking.messages import HOLD_NS, SILENCE_NS, TICK_NS, WaiterUpdate
+from raftcache.gateway.redis.blocking.messages import HOLD_NS, SILENCE_NS, TICK_NS, WOKEN_ATTEMPTS_MAX, WaiterUpdate
 from raftcache.gateway.redis.blocking.queues import KeyQueue, NodeWaiters, ShardWaiters, release_claim
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.executor import Waiters
@@ -22,8 +22,6 @@ from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection
 
-HANDOFF_WAITERS_MAX: Final = 128
-"""The most clients that one batch wakes, which is `WOKEN_ATTEMPTS_MAX`. Further ones are woken after its commit."""
 HANDOFF_QUEUES_MAX: Final = 16
 """The most consumer groups of a stream for which a batch wakes clients, because it looks at each for every XADD."""
 
@@ -76,7 +74,7 @@ class WaiterRegistry(Waiters):
                 available = queue.available(collection) if queue.takes else 0
             except RaftCacheError:
                 available = 0  # A page is cold, for example. The commit brings another look.
-            for each in queue.wake(available, 0, HANDOFF_WAITERS_MAX - batch.woken_count):
+            for each in queue.wake(available, 0, WOKEN_ATTEMPTS_MAX - batch.woken_count):
                 batch.woken_count += 1
                 batch.woken_keys.setdefault(key, []).extend(each.destinations)
                 each.batch, batch.woken[each.node.id, each.id] = batch, each.node.late_until_ns <= now_ns
@@ -90,7 +88,7 @@ class WaiterRegistry(Waiters):
 
     def on_late(self, batch: CallBatch) -> None:
         shard = self._shards.get(batch.shard)
-        batch.woken_count = HANDOFF_WAITERS_MAX
+        batch.woken_count = WOKEN_ATTEMPTS_MAX
         for waiter, is_awaited in list(batch.woken.items()):
             node = None if shard is None else shard.nodes.get(NodeId(waiter[0]))
             if is_awaited and node is not None and not batch.has_ended:

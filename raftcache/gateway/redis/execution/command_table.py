@@ -126,13 +126,17 @@ class MultiSlotRule:
     merge: Callable[[list[bytes]], bytes]
 
 
+Done = Callable[[object], None]
+"""A callback that gets the reply of a command."""
+
+
 @dataclass(slots=True)
 class DeferredReply:
     """A Redis command's return value when its reply is not ready yet. `start(callback)` calls the callback once with
     the reply. Later commands of the connection or transaction wait until then.
     """
 
-    start: Callable[[Callable[[object], None]], None]
+    start: Callable[[Done], None]
 
 
 @dataclass(slots=True)

@@ -139,6 +139,12 @@ def array(replies: list[bytes]) -> bytes:
     return b"".join([b"*%d\r\n" % len(replies), *replies])
 
 
+def set_reply(members: object, protocol: int) -> EncodedReply:
+    """Returns a short list of `members` as a set in RESP3, and as an array in RESP2."""
+    listed = encode(members, protocol)
+    return EncodedReply(b"~" + listed[1:] if protocol == 3 else listed)
+
+
 def verbatim(lines: str, protocol: int) -> object:
     """Returns a reply with text for humans: a verbatim string in RESP3, and a bulk string in RESP2."""
     data = lines.encode()

@@ -18,6 +18,8 @@ VALKEY_VERSION: Final = 80
 STRING_BYTES_MAX: Final = 1 << 30
 """The longest string that is read: twice the size of Redis' largest value."""
 FOOTER_BYTES: Final = 10
+LIBRARY_OPCODE: Final = 0xF5
+"""The byte before the code of a function library, in a file or a payload."""
 
 _LZF: Final = 0xC3
 _LZF_RATIO_MAX: Final = 88

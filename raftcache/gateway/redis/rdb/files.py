@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import IO, Final
 
-from raftcache.gateway.redis.rdb.encoding import RdbError, RdbReader, is_known_version
+from raftcache.gateway.redis.rdb.encoding import LIBRARY_OPCODE, RdbError, RdbReader, is_known_version
 from raftcache.gateway.redis.rdb.parts import CollectionPart
 from raftcache.gateway.redis.rdb.values import read_value
 
 HEADER: Final = re.compile(rb"(?:REDIS\d|VALKEY)\d{3}")
 
 _MODULE_VALUE: Final = 7
-_LIBRARY, _MODULE_DATA, _FREQUENCY, _METADATA = 0xF5, 0xF7, 0xF9, 0xFA
+_MODULE_DATA, _FREQUENCY, _METADATA = 0xF7, 0xF9, 0xFA
 _EXPIRY_MS, _EXPIRY_SECONDS, _SELECT, _END = 0xFC, 0xFD, 0xFE, 0xFF
 _HINTS: Final = {0xF4: 3, 0xF8: 1, 0xFB: 2}
 """How many lengths follow the opcodes for the size of a slot, the idle time of a key, and the size of a database."""
@@ -54,7 +54,7 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None])
             database = reader.length()
         elif opcode in (_EXPIRY_MS, _EXPIRY_SECONDS):
             expire_at_ms = reader.integer(8) if opcode == _EXPIRY_MS else reader.integer(4) * 1000
-        elif opcode == _LIBRARY:
+        elif opcode == LIBRARY_OPCODE:
             on_library(reader.string())
         elif not _skip_hint(reader, opcode):
             key = reader.string()

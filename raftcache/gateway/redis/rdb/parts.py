@@ -16,8 +16,6 @@ STRING_OVERHEAD_BYTES = 32
 """The bytes that each string counts towards `PART_BYTES_MAX`, besides its length. This limits a part of several
 elements to 8,192 strings, which is half of the protobuf fields that a node accepts in one request.
 """
-FIELD_EXPIRY_MS_MAX = (1 << 46) - 1
-"""The latest time that Redis' HPEXPIREAT accepts, in the year 4199."""
 
 Element = list[bytes]
 """One element of a collection: a member of a set or a list, a sorted set's member and score, a stream entry's id with

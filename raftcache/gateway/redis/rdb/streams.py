@@ -12,7 +12,6 @@ Each list follows its length. `*` came with the type `WITH_COUNTERS`, and `**` w
 from collections.abc import Iterable, Iterator
 from io import BytesIO
 from itertools import chain
-from struct import Struct
 from typing import Final
 
 from raftcache.gateway.redis.rdb.encoding import (
@@ -34,6 +33,7 @@ from raftcache.gateway.redis.rdb.parts import (
     StreamMetadata,
     split_id,
 )
+from raftcache.statemachine.collections.stream import ID_PARTS, STREAM_ID_BYTES, format_id
 
 PLAIN: Final = 15
 WITH_COUNTERS: Final = 19
@@ -41,7 +41,6 @@ WITH_ACTIVITY: Final = 21
 VERSIONS: Final = {PLAIN: 9, WITH_COUNTERS: 10, WITH_ACTIVITY: 11}
 """The RDB version that has introduced each type of stream."""
 
-_ID: Final = Struct(">QQ")
 _DELETED: Final = 1
 _SHARES_FIELDS: Final = 2
 _WRAP: Final = 1 << 64
@@ -64,9 +63,9 @@ class StreamDecoder:
     def entries(self) -> Iterator[Element]:
         """Yields the entries, whose ids must ascend."""
         for _ in range(self._reader.length()):
-            if len(node_id := self._reader.string()) != _ID.size:
+            if len(node_id := self._reader.string()) != STREAM_ID_BYTES:
                 raise RdbError("a node of a stream has no id")
-            for entry_id, fields in _read_node(read_listpack(self._reader), *_ID.unpack(node_id)):
+            for entry_id, fields in _read_node(read_listpack(self._reader), *ID_PARTS.unpack(node_id)):
                 if entry_id <= self._top_id or not fields:
                     raise RdbError("an entry of a stream is out of order, or has no fields")
                 self._length, self._top_id = self._length + 1, entry_id
@@ -95,7 +94,7 @@ class StreamDecoder:
         entries_read = -1 if self._type == PLAIN else max(-1, _signed(reader.length()))
         deliveries, top_id = list[tuple[bytes, int, int]](), b""
         for _ in self._records():
-            if (entry_id := reader.take(_ID.size)) <= top_id:
+            if (entry_id := reader.take(STREAM_ID_BYTES)) <= top_id:
                 raise RdbError("a pending entry is out of order")
             deliveries.append((top_id := entry_id, reader.integer(8), max(0, _signed(reader.length()))))
         consumers, owners, owned = dict[bytes, ConsumerState](), dict[bytes, bytes](), 0
@@ -106,12 +105,12 @@ class StreamDecoder:
             active_ms = reader.integer(8) if self._type == WITH_ACTIVITY else seen_ms
             consumers[consumer] = ConsumerState(consumer, seen_ms, active_ms)
             for _ in self._records():
-                owners[reader.take(_ID.size)], owned = consumer, owned + 1
+                owners[reader.take(STREAM_ID_BYTES)], owned = consumer, owned + 1
         pending = []
         for entry_id, time_ms, count in deliveries:
             reader.charge(0)
             if entry_id in owners:
-                pending.append(PendingState(b"%d-%d" % _ID.unpack(entry_id), owners[entry_id], time_ms, count))
+                pending.append(PendingState(format_id(entry_id), owners[entry_id], time_ms, count))
         if not len(pending) == len(deliveries) == owned:
             raise RdbError("a pending entry does not have exactly one consumer")
         return GroupState(name, last_id, entries_read, list(consumers.values()), pending)
@@ -195,7 +194,7 @@ def _write_node(data: BytesIO, entries: list[Element], charge: Charge) -> int:
         if body.tell() >= _NODE_BYTES_MAX:
             break
     listpack = encode_listpack(encode_listpack_item(count) + encode_listpack_item(0) + body.getvalue(), item_count)
-    data.writelines([encode_string(_ID.pack(*node_id)), encode_string(listpack)])
+    data.writelines([encode_string(ID_PARTS.pack(*node_id)), encode_string(listpack)])
     return count
 
 
@@ -216,7 +215,7 @@ def _write_group(data: BytesIO, group: GroupState, rdb_type: int, charge: Charge
 
 def pack_id(entry_id: bytes) -> bytes:
     """Returns a stream id such as `5-1` in 16 bytes, as RDB and the state machine store it."""
-    return _ID.pack(*split_id(entry_id))
+    return ID_PARTS.pack(*split_id(entry_id))
 
 
 def _signed(number: int) -> int:

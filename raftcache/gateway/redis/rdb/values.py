@@ -25,7 +25,8 @@ from raftcache.gateway.redis.rdb.encoding import (
     seal_payload,
 )
 from raftcache.gateway.redis.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
-from raftcache.gateway.redis.rdb.parts import FIELD_EXPIRY_MS_MAX, CollectionPart, Element, into_parts
+from raftcache.gateway.redis.rdb.parts import CollectionPart, Element, into_parts
+from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
 _STRING: Final = 0
 _OLDEST_TYPES: Final = {"list": 1, "set": 2, "zset": 3, "hash": 4}

@@ -12,7 +12,7 @@ from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, STRING, ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEAD_BYTES
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.gateway.redis.rdb.encoding import RdbError, RdbReader, open_payload
+from raftcache.gateway.redis.rdb.encoding import Charge, RdbError, RdbReader, open_payload
 from raftcache.gateway.redis.rdb.stored import fill, fill_hash, parts_of
 from raftcache.gateway.redis.rdb.values import dump_collection, dump_string, read_value
 from raftcache.statemachine.collections.collection import Collection
@@ -63,10 +63,7 @@ def _restore(view: SlotView, key: bytes, ttl: bytes, payload: bytes, options: Ar
         DEFAULT_EXPIRY if not ttl_ms else expiry_at(ttl_ms, now_ms=view.now_ms) if is_absolute else expiry_in(ttl_ms)
     )
     view.meter.count_scan(len(payload))
-    try:
-        reader = open_payload(payload, partial(_charge_input, view.meter))
-    except RdbError:
-        raise CommandError("ERR DUMP payload version or checksum are wrong") from None
+    reader = parse_payload(payload, partial(_charge_input, view.meter))
     try:
         value = _decode(view, reader)
     except RdbError:
@@ -78,6 +75,14 @@ def _restore(view: SlotView, key: bytes, ttl: bytes, payload: bytes, options: Ar
     else:
         view.save(key, value, b"restore", expiry)
     return "OK"
+
+
+def parse_payload(payload: bytes, charge: Charge) -> RdbReader:
+    """Returns a reader of the payload of RESTORE or FUNCTION RESTORE. Raises: `CommandError`."""
+    try:
+        return open_payload(payload, charge)
+    except RdbError:
+        raise CommandError("ERR DUMP payload version or checksum are wrong") from None
 
 
 def _decode(view: SlotView, reader: RdbReader) -> bytes | Collection:

@@ -35,30 +35,37 @@ from raftcache.catalog.libraries import (
 )
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
+from raftcache.gateway.redis.commands.collections.dump import parse_payload
 from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.commands.scripting.running import RunningScripts
 from raftcache.gateway.redis.commands.scripting.sources import FLAGS, SHEBANG_BYTES_MAX, code_of
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight, Steps
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight, Steps
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, STRINGS, ArgumentReader
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, array, encode, is_error, keyword, text
+from raftcache.gateway.redis.protocol.replies import (
+    CommandError,
+    EncodedReply,
+    array,
+    encode,
+    is_error,
+    keyword,
+    set_reply,
+    text,
+)
 from raftcache.gateway.redis.protocol.rpcs import RunningScript
-from raftcache.gateway.redis.rdb.encoding import RdbError, encode_string, open_payload, seal_payload
+from raftcache.gateway.redis.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.script_cache import sha1_hex
 from raftcache.ids import NodeId
 
-_FUNCTION_OPCODE: Final = 0xF5
 _RDB_VERSION: Final = 10
 """The version of a dump. It is that of Redis 7.0, so that every release with functions accepts it."""
 _BAD_NAME: Final = (
     "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long"
 )
-
-Done = Callable[[object], None]
 
 
 class _UserLibraries:
@@ -303,9 +310,8 @@ def _list(client: RedisClient, options: ArgumentReader) -> object:
 
 
 def _describe_function(function: LibraryFunction, protocol: int) -> object:
-    flags = encode(list(function.flags), protocol)
-    flag_set = EncodedReply(b"~" + flags[1:] if protocol == 3 else flags)
-    return {b"name": function.name.encode(), b"description": function.description, b"flags": flag_set}
+    flags = set_reply(list(function.flags), protocol)
+    return {b"name": function.name.encode(), b"description": function.description, b"flags": flags}
 
 
 def _describe_stats(script: RunningScript | None, libraries: list[Library]) -> Steps:
@@ -317,7 +323,7 @@ def _describe_stats(script: RunningScript | None, libraries: list[Library]) -> S
 
 def _dump(client: RedisClient) -> object:
     def serialize(libraries: list[Library]) -> Steps:
-        parts = [bytes([_FUNCTION_OPCODE]) + encode_string(each.source) for each in libraries]
+        parts = [bytes([LIBRARY_OPCODE]) + encode_string(each.source) for each in libraries]
         yield
         return seal_payload(b"".join(parts), _RDB_VERSION)
 
@@ -336,13 +342,10 @@ def _sources_in(payload: bytes) -> list[bytes]:
 
     if len(payload) > LIBRARIES_BYTES_MAX:
         raise too_large("of one command")
-    try:
-        reader = open_payload(payload, charge=charge)
-    except RdbError:
-        raise CommandError("ERR DUMP payload version or checksum are wrong") from None
+    reader = parse_payload(payload, charge)
     try:
         while not reader.is_at_end():
-            if reader.byte() != _FUNCTION_OPCODE:
+            if reader.byte() != LIBRARY_OPCODE:
                 raise CommandError("ERR given type is not a function")
             charge(0)
             sources.append(reader.string())

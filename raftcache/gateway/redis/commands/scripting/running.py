@@ -11,20 +11,18 @@ from typing import Final
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.protocol.rpcs import KILL_SCRIPT, LIST_RUNNING_SCRIPTS, RunningScript
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.slow_log import ARGUMENT_SHOWN_BYTES_MAX, ARGUMENTS_SHOWN_MAX
 from raftcache.ids import NodeId
 
 BUSY_MS: Final = 200
 """A script is killed only once it has run this long, so that no ordinary one is hit by chance."""
-SHOWN_ARGUMENTS_MAX: Final = 32
-SHOWN_BYTES_MAX: Final = 128
-"""FUNCTION STATS cuts a command as SLOWLOG does."""
 
 _NOTBUSY: Final = "NOTBUSY No scripts in execution right now."
 
@@ -63,14 +61,14 @@ class RunningScripts:
             RunningScript(
                 script.number,
                 (now_ns - script.started_ns) // NS_PER_MS,
-                [argument[:SHOWN_BYTES_MAX] for argument in script.command[:SHOWN_ARGUMENTS_MAX]],
+                [argument[:ARGUMENT_SHOWN_BYTES_MAX] for argument in script.command[:ARGUMENTS_SHOWN_MAX]],
             )
             for script in self._interpreter.running()
             if script.command is not None and user in (0, script.user)
         ]
 
     def _kill(self, client: RedisClient) -> object:
-        def on_found(done: Callable[[object], None], found: list[tuple[NodeId, RunningScript]]) -> None:
+        def on_found(done: Done, found: list[tuple[NodeId, RunningScript]]) -> None:
             if not found:
                 done(CommandError(_NOTBUSY))
                 return
@@ -78,7 +76,7 @@ class RunningScripts:
             kill = partial(self._env.rpc.call, node, KILL_SCRIPT, script.number, partial(on_killed, done))
             self._env.loop.call_later(max(0, BUSY_MS - script.duration_ms) / 1000, kill)
 
-        def on_killed(done: Callable[[object], None], outcome: bool | RaftCacheError) -> None:
+        def on_killed(done: Done, outcome: bool | RaftCacheError) -> None:
             done("OK" if outcome is True else outcome or CommandError(_NOTBUSY))
 
         return DeferredReply(lambda done: self.find(client, partial(on_found, done)))

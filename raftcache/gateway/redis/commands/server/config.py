@@ -18,7 +18,7 @@ from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
@@ -32,8 +32,6 @@ SETTING_PATTERN_BYTES_MAX: Final = 128
 _EVENTS: Final = "notify-keyspace-events"
 _CHANGEABLE: Final = (*DATABASE_SETTINGS, _EVENTS, *SETTING_RANGES)
 _UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
-
-Done = Callable[[object], None]
 
 
 def _config_get(client: RedisClient, globs: list[bytes]) -> object:

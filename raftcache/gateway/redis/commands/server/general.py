@@ -20,15 +20,7 @@ from raftcache.gateway.redis.execution.syntax import (
     parse_integer,
 )
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import (
-    SYNTAX_ERROR,
-    CommandError,
-    EncodedReply,
-    WrongArity,
-    encode,
-    keyword,
-    refusal,
-)
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, refusal, set_reply
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -92,10 +84,9 @@ def _monitor(client: RedisClient) -> object:
 def _command_row(command: RedisCommand[RedisClient], protocol: int) -> object:
     """Returns the entry for one command in the reply of COMMAND INFO. It has no ACL categories, tips or key specs."""
     first, last, step = command.key_positions
-    flags = encode(command.flags, protocol)
+    flags = set_reply(command.flags, protocol)
     subcommands = [_command_row(each, protocol) for each in command.subcommands.values()]
-    flag_set = EncodedReply(b"~" + flags[1:] if protocol == 3 else flags)
-    return [command.name.encode(), command.arity, flag_set, first, last, step, [], [], [], subcommands]
+    return [command.name.encode(), command.arity, flags, first, last, step, [], [], [], subcommands]
 
 
 def _all_commands(client: RedisClient) -> dict[bytes, RedisCommand[RedisClient]]:

@@ -6,7 +6,13 @@ from typing import Final
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, ArgumentReader, one
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, encode, keyword, text
+from raftcache.gateway.redis.protocol.replies import (
+    SYNTAX_ERROR,
+    CommandError,
+    keyword,
+    set_reply,
+    text,
+)
 from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
 
 PREFIXES_MAX: Final = 128
@@ -146,9 +152,8 @@ def _tracking_info(client: RedisClient) -> object:
             b"noloop": options.noloop,
             b"broken_redirect": tracking.is_redirect_broken,
         }
-    listed = encode([name for name, is_set in flags.items() if is_set], client.protocol)
     return {
-        b"flags": EncodedReply(b"~" + listed[1:] if client.protocol == 3 else listed),
+        b"flags": set_reply([name for name, is_set in flags.items() if is_set], client.protocol),
         b"redirect": _get_redirect(client),
         b"prefixes": [] if tracking is None else list(tracking.options.prefixes),
     }

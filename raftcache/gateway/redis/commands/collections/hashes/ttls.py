@@ -24,9 +24,7 @@ from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, ArgumentReade
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.model.limits import INTEGER_MAX, check_value
-
-_HEXPIRE_MS_MAX: Final = (1 << 46) - 1
-"""The latest Unix time that Redis' HEXPIRE accepts."""
+from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
 _NO_FIELD: Final = -2
 _NO_TTL: Final = -1
@@ -92,7 +90,7 @@ def _hexpire(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit
     fields, time = view.hash(key), options.integer()
     if time < 0:
         raise CommandError("ERR invalid expire time, must be >= 0")
-    expiry = _expiry_of(view, time, unit, options.name, _HEXPIRE_MS_MAX)
+    expiry = _expiry_of(view, time, unit, options.name, FIELD_EXPIRY_MS_MAX)
     condition = options.accept_any((b"NX", b"XX", b"GT", b"LT"))
     replies: list[int] = []
     for name in _each(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):

@@ -1,7 +1,6 @@
 """Parses the ids and options of the commands on streams, with the errors of Redis in its order."""
 
 import re
-from struct import Struct
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
@@ -10,11 +9,9 @@ from raftcache.gateway.redis.commands.arguments import parse_timeout_ms
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
+from raftcache.statemachine.collections.stream import ID_PARTS, MAX_ID, STREAM_ID_BYTES, ZERO_ID
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
-ID_PARTS: Final = Struct(">QQ")
-"""The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
 ID_PART_MAX: Final = (1 << 64) - 1
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")

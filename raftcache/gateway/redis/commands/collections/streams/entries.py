@@ -3,7 +3,6 @@
 from typing import Final
 
 from raftcache.gateway.redis.commands.collections.streams.arguments import (
-    ID_PARTS,
     AddOptions,
     check_entry,
     parse_id,
@@ -26,7 +25,7 @@ from raftcache.gateway.redis.execution.syntax import (
     wrong_arity,
 )
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError
-from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, format_id
+from raftcache.statemachine.collections.stream import ID_PARTS, MAX_ID, ZERO_ID, EntryStream, format_id
 
 BLOCK_ENTRIES_MAX: Final = 100
 """Approximate trimming (`~`) removes whole blocks of at most this many entries, as in Redis. So most XADDs only append,
