@@ -12,7 +12,7 @@ from raftcache.statemachine.model.layout import ends_with_fields, expiry_of
 from raftcache.statemachine.tables.changes import APPENDED, INCREMENTED, TTL_KEPT, Change, ChangeKind
 
 _NAMES_BY_CLASS: Final = {
-    "g": "del expire persist rename_from rename_to copy_to move_from move_to restore",
+    "g": "del expire persist rename_from rename_to copy_to restore",
     "$": "set setrange setbit incrby incrbyfloat append pfadd",
     "l": "lpush rpush lpop rpop linsert lset lrem ltrim sortstore",
     "s": "sadd srem spop sinterstore sunionstore sdiffstore",
@@ -30,8 +30,8 @@ _NAMES: Final = list(EVENT_CLASSES)
 _NUMBERS: Final = {name: number for number, name in enumerate(_NAMES)}
 _EVENT: Final = Struct(">IB")
 
-_REMOVING: Final = frozenset([b"del", b"expired", b"rename_from", b"move_from"])
-_REPLACING: Final = frozenset([b"rename_to", b"copy_to", b"move_to", b"restore"])
+_REMOVING: Final = frozenset([b"del", b"expired", b"rename_from"])
+_REPLACING: Final = frozenset([b"rename_to", b"copy_to", b"restore"])
 """The events before which Redis reports a new key even if there was one."""
 
 

@@ -24,7 +24,7 @@ ARGUMENT_SHOWN_BYTES_MAX: Final = 128
 NEVER_NS: Final = 1 << 61
 """A threshold that no command reaches. It is small enough for compiled code to compare it as a machine word."""
 
-_WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
+_WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.config|set"])
 """The commands whose arguments are never kept, because they may hold a password."""
 _UNKNOWN: Final = "redis.unknown"
 """The `method` name for unrecognised commands. They are never logged, because any argument may be a password."""

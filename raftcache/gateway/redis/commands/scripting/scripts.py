@@ -91,7 +91,6 @@ class ScriptCommands:
         self._interpreter = interpreter
         self._speculator = speculator
         self._context = context
-        self._table = context.table
         self._functions = FunctionIndex({})
         self._cache = cache
         self._clock = env.gateway.clock
@@ -257,7 +256,7 @@ class ScriptCommands:
         for argument in arguments:
             size += len(argument)
         try:
-            command = self._table.find(arguments)
+            command = self._context.table.find(arguments)
             # An EVALSHA that was not rewritten has no source.
             if command.needs is not RequiredRight.EVAL or command.rewrite is not None:
                 return False
@@ -327,7 +326,7 @@ class ScriptCommands:
             return arguments
         # Redis checks the number of keys first, if the name can be a SHA-1.
         keys = _eval_keys(sha, key_count, inputs, may_write)[:STEP_ARGUMENTS_MAX] if len(name) == 40 else []
-        client.access.require(CommandCall(self._table.find(arguments), arguments, keys), client.namespace)
+        client.access.require(CommandCall(self._context.table.find(arguments), arguments, keys), client.namespace)
         raise CommandError(_NOSCRIPT)
 
     def _load(self, client: RedisClient, source: bytes) -> object:
