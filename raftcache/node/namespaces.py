@@ -40,7 +40,7 @@ class NamespaceUpdater:
     def update_metadata(
         self, change: Callable[[ClusterMetadata], ClusterMetadata], done: Callable[[RaftCacheError | None], None]
     ) -> None:
-        """Is `update` for a change that concerns more of the cluster metadata than the list."""
+        """Like `update`, but `change` gets and returns the whole cluster metadata."""
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             changed = change(metadata)

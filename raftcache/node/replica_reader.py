@@ -202,7 +202,7 @@ class ReplicaReader:
             self.wait_for_pages()
 
     def added_field_ttls(self) -> int:
-        """Returns `ExpiryIndex.added_fields`."""
+        """Returns the number of fields of hashes that have gained a TTL since the state was loaded."""
         return self._machine.expiries.added_fields
 
     def hashes_due(self, due_ms: int, most: int) -> list[tuple[int, bytes]]:
@@ -287,7 +287,7 @@ class ReplicaReader:
         return result, self._machine.table.work_bytes - self._work_before_read
 
     def pick_key(self, operation: PickKey) -> bytes:
-        """Returns `PickKeyResult.stored_key`. Raises: `NamespaceNotFound`."""
+        """Returns a random key in its stored form, at which a scan can start. Raises: `NamespaceNotFound`."""
         result = self._read(operation, SHARD_WIDE, 0)
         assert isinstance(result, PickKeyResult), f"a pick returned {type(result).__name__}"
         return result.stored_key

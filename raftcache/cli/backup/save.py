@@ -67,7 +67,7 @@ def save_backup(
     with AdminClient(target) as admin:
         cluster = admin.cluster()
         # Without the right to save, or without a catalog, stop before anything is written.
-        _read_auth_table(admin)
+        _read_users_and_libraries(admin)
     if any(finding.code == "restoring" for finding in cluster.findings):
         raise CliError("the cluster cannot be saved until its restore is complete", code=ExitCode.PRECONDITION)
     is_default_rate = bytes_per_second is None
@@ -98,7 +98,7 @@ def save_backup(
         if failed or split:
             cluster = _cluster_after_splits(target, manifest.cluster, split)
     with AdminClient(target, manifest.cluster) as admin:
-        auth, libraries = _read_auth_table(admin)
+        auth, libraries = _read_users_and_libraries(admin)
     if verify:
         finish_verified(archive, manifest, auth, libraries=libraries, bytes_per_second=bytes_per_second)
     else:
@@ -162,7 +162,7 @@ def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> a
         time.sleep(BACKUP_COPY_POLL_SECONDS)
 
 
-def _read_auth_table(admin: AdminClient) -> tuple[AuthTable, str]:
+def _read_users_and_libraries(admin: AdminClient) -> tuple[AuthTable, str]:
     """Returns the cluster's current users, roles and tokens, and its function libraries. Raises: `Corruption`."""
     request = admin_pb2.CopyAuthTableRequest()
     response = admin.call_with_retries(request)

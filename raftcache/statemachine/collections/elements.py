@@ -31,8 +31,8 @@ def elements_of(collection: Collection, lo: int, hi: int, now_ms: int = 0) -> It
         for members, _ in FieldMap(collection).chunks(lo, hi):
             yield from [[member] for member in members]
     else:
-        hashed = Hash(collection, now_ms)
-        for names, values in hashed.chunks(lo, hi):
+        hash_fields = Hash(collection, now_ms)
+        for names, values in hash_fields.chunks(lo, hi):
             for at, name in enumerate(names):
-                ttl = hashed.ttl(name)
+                ttl = hash_fields.ttl(name)
                 yield [name, values[at]] if ttl is None else [name, values[at], b"%d" % ttl[1]]

@@ -35,8 +35,8 @@ SMALL_ELEMENT_BYTES_MAX: Final = 64
 
 
 class FieldMap:
-    """A map of fields to values, both byte strings, in one tree of a collection. A small map is a single leaf. A
-    larger one has pages, in which each field is prefixed with its hash and sorted by it.
+    """A map of fields to values, both byte strings, in one tree of a collection. The map is a single leaf while it
+    fits one. Otherwise it has pages, in which each field is prefixed with its hash and sorted by it.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """

@@ -33,7 +33,7 @@ _EXPIRY: Final = Struct(">QQ")
 class Hash(FieldMap):
     """A collection that is used as a hash, at one moment. Expired fields are absent for all methods but `item_at` and `scan`.
 
-    After a change, `update_field_times` must be called. This object must not be used afterwards.
+    `update_field_times` must be called after the last change. That may replace the trees, so a later use needs a new `Hash`.
     """
 
     def __init__(self, collection: Collection, now_ms: int, *, is_strict: bool = False) -> None:

@@ -80,7 +80,7 @@ class BackupManifest:
     auth: SavedAuth | None = None
     """The file of users, roles and tokens. It is None only in an unfinished backup, and in one of release 0.3.0."""
     libraries: str = ""
-    """The libraries of Redis functions in the form that a restore passes on, or "" for none. They are read with the users."""
+    """The function libraries as JSON (`SAVED_LIBRARIES`), or "" for none. They are from the same moment as the users."""
 
     @property
     def parts(self) -> list[BackupPart]:

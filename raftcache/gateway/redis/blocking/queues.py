@@ -111,8 +111,8 @@ class KeyQueue:
         self.awaits_pages = False
 
     def available(self, collection: Collection | None) -> int:
-        """Returns how many elements the key has for these clients if it holds `collection`, or else None. It may read
-        pages. A consumer group that is gone has an error for all of them.
+        """Returns how many elements these clients can take from the key's `collection`, which is None if it has none. It
+        may read pages. If their consumer group is gone, it returns enough to wake them all, so that each gets the error.
         """
         value_type, _, group_name = self.demand
         matches = collection is not None and int(collection.value_type) == value_type

@@ -44,7 +44,7 @@ class DatabaseChange:
     """
 
     awaits_leaders = False
-    """See `by_leaders` in `NamespaceSync.await_adoption`."""
+    """Whether each shard's leader must have adopted the list, and not just any of its replicas."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class DatabaseChange:
         return metadata.with_namespaces(self._change(metadata.namespaces))
 
     def _apply(self, metadata: ClusterMetadata) -> ClusterMetadata:
-        """Is `changed`, unless the client no longer waits for that."""
+        """Returns the result of `changed` and notes what to wait for. It changes nothing if the client has given up."""
         if self._client.has_given_up():
             self._on_timeout()
         if self._replied:
@@ -159,6 +159,7 @@ class _DatabaseSwap(DatabaseChange):
         return [(each.number, each.renamed_epoch) for each in map(listed.named, self._names)]
 
     def _next_list(self, listed: NamespaceList) -> NamespaceList:
+        """Returns the list after the next step of the swap: the suspension, the exchange, or the end of a refused one."""
         for name in self._names:
             listed = self._client.services.databases.with_settings(name, NamespaceChange(), listed)
         if self._identities(listed) == self._after:
@@ -215,6 +216,7 @@ def _select(client: RedisClient, index: bytes) -> object:
 
 
 def _select_in_script(view: SlotView, index: bytes) -> object:
+    """Runs SELECT in a script, which may name only the database that it runs in."""
     listed = view.metadata().namespaces
     selected = listed.by_name.get(namespace_of_database(_database_to_select("standalone", index)))
     if selected is not None and selected.number == view.call.namespace:
@@ -265,6 +267,7 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
 
 
 def _flush_in_script(view: SlotView, options: ArgumentReader, all_databases: bool) -> object:
+    """Runs FLUSHDB in a script. It deletes the keys one by one, so that they are part of the script's commit."""
     options.accept_any((b"SYNC", b"ASYNC"))
     options.finish()
     delete_all_keys(view)

@@ -106,7 +106,7 @@ def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> o
     expiry = wanted.expiry(view.now_ms)
     previous = view.value(key, counted=True) if wanted.get else None
     if wanted.condition == b"IFEQ":
-        if not _holds(view, key, wanted.expected):
+        if not _has_value(view, key, wanted.expected):
             return previous
     elif wanted.condition and not _exists_as_required(view, key, wanted.condition):
         return previous
@@ -114,7 +114,7 @@ def _set(view: SlotView, key: bytes, value: bytes, options: ArgumentReader) -> o
     return previous if wanted.get else "OK"
 
 
-def _holds(view: SlotView, key: bytes, expected: bytes) -> bool:
+def _has_value(view: SlotView, key: bytes, expected: bytes) -> bool:
     """Returns whether `key` has the value `expected`. Raises: `CommandError` (WRONGTYPE)."""
     string = StringParts(view, view.get(key))
     return string.exists and string.length() == len(expected) and string.read(0, len(expected)) == expected
@@ -160,7 +160,7 @@ def _getdel(view: SlotView, key: bytes) -> object:
 
 def _delifeq(view: SlotView, key: bytes, expected: bytes) -> object:
     """Runs DELIFEQ, which deletes a key if it has the value `expected`. Returns 1 if it did, and otherwise 0."""
-    return int(_holds(view, key, expected) and view.delete(key))
+    return int(_has_value(view, key, expected) and view.delete(key))
 
 
 def _getex(view: SlotView, key: bytes, options: ArgumentReader) -> object:

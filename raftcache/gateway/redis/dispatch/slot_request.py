@@ -125,7 +125,7 @@ class SlotRequest:
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
         self.waiter = 0
-        """See `LeaderCall.waiter`."""
+        """The `KeyWaiter.id` of the blocked client whose attempt this is, or 0."""
         self.read_index: ReadIndex | None = None
         """The read index that requeued reads keep. Only the last of them holds it, so that no newer read gets it."""
 

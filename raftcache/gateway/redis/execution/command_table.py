@@ -337,7 +337,7 @@ class CommandTable:
         self.commands: dict[bytes, RedisCommand[Any]] = {}
         """The commands by their names in upper case, which is how most clients send them."""
         self.on_script_command: Callable[[SlotView, list[bytes]], None] = lambda view, arguments: None
-        """Is told of each command that a script is about to run."""
+        """Called with each command that a script is about to run, for MONITOR."""
 
     def add(self, commands: list[RedisCommand[Any]]) -> None:
         """Adds commands to the table. A command replaces an earlier one of the same name. One with subcommands gets HELP."""
@@ -391,6 +391,7 @@ class CommandTable:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
             view.meter.begin_command()
             is_brief = command.is_brief and len(arguments) <= UNPACED_ARGUMENTS_MAX + 1 and not view.may_suspend
+            # A call of `FieldExpirer` removes too many fields to run without pauses.
             if (is_brief and view.removed_fields_max <= REMOVED_FIELDS_MAX) or command.needs is RequiredRight.EVAL:
                 reply = _run(command, view, arguments)
             else:

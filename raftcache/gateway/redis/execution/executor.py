@@ -101,7 +101,7 @@ HANDOFF_SECONDS: Final = 0.1
 
 
 class Waiters:
-    """The blocked clients as the executor sees them. Like `PageSource`, it is a base class and not a `Protocol`."""
+    """The blocked clients as the executor sees them. `WaiterRegistry` implements it, in a higher layer."""
 
     def hand_off(self, batch: CallBatch, key: bytes, collection: Collection) -> None:
         """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `batch.woken`."""

@@ -466,8 +466,8 @@ class SlotView:
         return item.collection
 
     def hash(self, key: bytes, *, counted: bool = False) -> Hash:
-        """Is `collection` for a hash, whose expired fields it hides. A call that can write makes their expiry final,
-        and removes some. For any other call, the hash raises `FieldsDue` if that is needed.
+        """Like `collection`, but returns a hash that hides its expired fields. A call that can write moves its horizon,
+        and removes some of them. In any other call the hash may raise `FieldsDue`, unless the read may be stale.
         """
         collection, reader = self.collection(key, ValueType.HASH, counted=counted), self._batch.reader
         times, now_ms = collection.field_times, reader.shard_time_ms
@@ -483,7 +483,7 @@ class SlotView:
         return Hash(collection, now_ms)
 
     def new_hash(self) -> Hash:
-        """Is `new_collection` for a hash."""
+        """Returns an empty hash that belongs to no key until it is passed to `save`."""
         return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
 
     def namespace_name(self) -> str:

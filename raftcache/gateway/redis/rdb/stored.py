@@ -69,7 +69,7 @@ def fill(collection: Collection, parts: Iterable[CollectionPart], limits: Limits
 
 
 def fill_hash(fields: Hash, parts: Iterable[CollectionPart], limits: LimitsSection, now_ms: int) -> None:
-    """Is `fill` for a hash. It leaves out the fields that have expired by the Unix time `now_ms`."""
+    """Like `fill`, but for a hash. It leaves out the fields that have expired by the Unix time `now_ms`."""
     for name, value, *expiry in (element for part in parts for element in part.elements):
         check_value(max(name, value, key=len), limits)
         if expiry and int(expiry[0]) <= now_ms:

@@ -62,7 +62,7 @@ class DatabaseFeed:
         self._number: int | None = None
         """The number of the watched namespace, or None if this node knows none."""
         self._renamed_epoch = 0
-        """That of the watched namespace. It reveals two swaps, which give the database its old number again."""
+        """The epoch in which that namespace got its name. After two swaps the number is the same, but this differs."""
         self._watcher: tuple[WatchHub, Watcher] | None = None
         self._busy = False
         """Whether a batch of changes is being handled."""

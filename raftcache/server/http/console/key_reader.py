@@ -196,7 +196,7 @@ def _summary_of(entry: KeyEntry) -> KeySummary:
 
 
 def _elements_by_position(collection: Collection, lo: int, hi: int, now_ms: int) -> Iterator[list[bytes] | None]:
-    """Is `elements_of`, with None for each expired field."""
+    """Like `elements_of`, but yields None in the position of each expired field."""
     if collection.field_times is None:
         return elements_of(collection, lo, hi)
     return (next(elements_of(collection, at, at + 1, now_ms), None) for at in range(lo, hi))

@@ -387,7 +387,7 @@ def _eval_keys(script: bytes, key_count: bytes, inputs: list[bytes], may_write: 
 
 
 def _fcall_keys(function: bytes, key_count: bytes, inputs: list[bytes], may_write: bool) -> list[bytes]:
-    """Is `_eval_keys` for FCALL. The leader reports an invalid number, after it has looked for the function."""
+    """Returns the keys of an FCALL, or none if their number is invalid. As in Redis, a missing function is reported first."""
     try:
         return _eval_keys(function, key_count, inputs, may_write)
     except CommandError:

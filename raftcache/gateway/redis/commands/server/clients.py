@@ -75,7 +75,7 @@ def check_printable(name: bytes, what: str) -> bytes:
 
 
 def _set_switch(client: RedisClient, on: bool, letter: str) -> object:
-    """Runs CLIENT NO-EVICT or NO-TOUCH, which change only a `letter` in CLIENT LIST. A client exempt from being
+    """Runs CLIENT NO-EVICT or NO-TOUCH, which only set a `letter` among the flags of CLIENT LIST. A client exempt from being
     disconnected could exhaust the node's memory, and a replica does not know whose read it serves.
     """
     client.switches = client.switches.replace(letter, "") + letter * on

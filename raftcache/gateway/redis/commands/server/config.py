@@ -111,7 +111,7 @@ def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
 
 
 def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Done], None]:
-    """Returns a function that changes a setting on all running nodes. Raises: `CommandError` for an invalid value."""
+    """Returns a function that changes a setting of all nodes. Raises: `CommandError` for an invalid value."""
     if name == _EVENTS:
         if value.strip("A" + EVENT_FLAGS):
             raise _invalid(name, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")

@@ -76,7 +76,7 @@ class _GeoSearch:
         return not self._members.length()
 
     def accept(self, option: bytes, operands: int = 0, *, unless: bytes = b"") -> bool:
-        """Is `ArgumentReader.accept` for an option that goes into `flags`, and that excludes the option `unless`."""
+        """Like `ArgumentReader.accept`, but adds the option to `flags`, and does not accept it after the option `unless`."""
         is_accepted = unless not in self.flags and self._reader.accept(option, operands)
         if is_accepted:
             self.flags.add(option)

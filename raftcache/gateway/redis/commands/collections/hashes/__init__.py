@@ -2,5 +2,5 @@
 
 - `fields`: HSET, HGET, HGETALL and their relatives.
 - `ttls`: HEXPIRE, HTTL, HGETEX, HSETEX and the other commands that name their fields after the word FIELDS.
-- `expirer`: removes expired fields that no client asks for.
+- `expirer`: the background work that removes expired fields. `KeyExpirer` starts it at each tick.
 """

@@ -58,7 +58,7 @@ def _expiry_of(view: SlotView, time: int, unit: TimeUnit, name: str, unix_ms_max
     return _FieldExpiry(unix_ms - view.now_ms, unix_ms)
 
 
-def _each(fields: Hash, names: list[bytes]) -> Iterator[bytes]:
+def _preloaded(fields: Hash, names: list[bytes]) -> Iterator[bytes]:
     """Yields `names` with pauses, and requests their pages ahead."""
     for at, name in enumerate(paced(names)):
         fields.preload(names, at)
@@ -93,10 +93,10 @@ def _hexpire(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit
     expiry = _expiry_of(view, time, unit, options.name, FIELD_EXPIRY_MS_MAX)
     condition = options.accept_any((b"NX", b"XX", b"GT", b"LT"))
     replies: list[int] = []
-    for name in _each(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):
+    for name in _preloaded(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
-        elif condition and not _holds(condition, fields.ttl(name), expiry, unit):
+        elif condition and not _allows(condition, fields.ttl(name), expiry, unit):
             replies.append(0)
         else:
             _set_expiry(fields, name, expiry)
@@ -106,7 +106,7 @@ def _hexpire(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit
     return replies
 
 
-def _holds(condition: bytes, ttl: tuple[int, int] | None, expiry: _FieldExpiry, unit: TimeUnit) -> bool:
+def _allows(condition: bytes, ttl: tuple[int, int] | None, expiry: _FieldExpiry, unit: TimeUnit) -> bool:
     """Returns whether NX, XX, GT or LT lets a field with this `Hash.ttl` get `expiry`."""
     if ttl is None:
         return condition in (b"NX", b"LT")
@@ -118,7 +118,7 @@ def _httl(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit) -
     """Runs HTTL, HEXPIRETIME or a variant. Returns for each field its time rounded up, `_NO_TTL` or `_NO_FIELD`."""
     fields = view.hash(key, counted=True)
     replies: list[int] = []
-    for name in _each(fields, _named_fields(options, _NOT_POSITIVE)):
+    for name in _preloaded(fields, _named_fields(options, _NOT_POSITIVE)):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
         elif (ttl := fields.ttl(name)) is None:
@@ -133,7 +133,7 @@ def _hpersist(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     fields = view.hash(key)
     replies = [
         _NO_FIELD if fields.get(name) is None else 1 if fields.persist(name) else _NO_TTL
-        for name in _each(fields, _named_fields(options, _NOT_POSITIVE))
+        for name in _preloaded(fields, _named_fields(options, _NOT_POSITIVE))
     ]
     if 1 in replies:
         view.save(key, fields.collection, b"hpersist")
@@ -189,7 +189,7 @@ def _hgetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     chosen, names = _options_and_fields(options, _HGETEX_OPTIONS, 1)
     fields, reply, event = view.hash(key, counted=True), ReplyBuilder(view), b""
     expiry = _chosen_expiry(view, chosen, options.name)
-    for name in _each(fields, names):
+    for name in _preloaded(fields, names):
         value = fields.get(name)
         reply.add([value])
         if value is not None and expiry is not None:
@@ -210,10 +210,10 @@ def _hsetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
         return 0
     expiry = _chosen_expiry(view, chosen, options.name)
     if b"FNX" in chosen or b"FXX" in chosen:
-        for name in _each(fields, names):
+        for name in _preloaded(fields, names):
             if (b"FXX" if fields.get(name) is None else b"FNX") in chosen:
                 return 0
-    for at, name in enumerate(_each(fields, names)):
+    for at, name in enumerate(_preloaded(fields, names)):
         if expiry is not None or b"KEEPTTL" in chosen:
             fields.put_keeping_ttl(name, pairs[2 * at + 1])
         else:
@@ -223,7 +223,7 @@ def _hsetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
         fields = view.hash(key)
         if expiry.left_ms <= 0:
             view.save(key, fields.collection, b"hexpire")
-        for name in _each(fields, names):
+        for name in _preloaded(fields, names):
             _set_expiry(fields, name, expiry)
         view.save(key, fields.collection, b"hexpire" if expiry.left_ms > 0 else b"hexpired")
     return 1
@@ -236,7 +236,7 @@ def _hgetdel(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     names = _counted_arguments(options, 1)
     fields, reply = view.hash(key, counted=True), ReplyBuilder(view)
     before = fields.stored_length()
-    for name in _each(fields, names):
+    for name in _preloaded(fields, names):
         reply.add([fields.remove(name)])
     if fields.stored_length() < before:
         view.save(key, fields.collection, b"hdel")

@@ -31,7 +31,7 @@ def maybe_parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
 
 
 def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
-    """Is `maybe_parse_id` for an argument that must be an id. Raises: `CommandError`."""
+    """Like `maybe_parse_id`, but raises `CommandError` if the argument is no id."""
     if entry_id := maybe_parse_id(argument, missing_sequence):
         return entry_id
     raise CommandError("ERR Invalid stream ID specified as stream command argument")
