@@ -95,7 +95,18 @@ class RedisServer:
             turn_ns=settings.turn_ns,
         )
         self._speculator = Speculator(self._interpreter, env.schedule)
-        self.commands: list[RedisCommand[RedisClient]] = [
+        self.commands: list[RedisCommand[RedisClient]] = self._standalone_commands()
+        self.table.add(self.commands)
+        self.table.on_script_command = self.services.monitors.on_script_command
+        self._cluster_table = CommandTable(UNSUPPORTED)
+        self._cluster_table.add(self.commands + cluster.COMMANDS)
+        self.cut_off: CutOffMonitor = CutOffMonitor(self.services)
+        self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)
+        env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
+        env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
+
+    def _standalone_commands(self) -> list[RedisCommand[RedisClient]]:
+        return [
             *strings.COMMANDS,
             *lcs.COMMANDS,
             *bitmaps.COMMANDS,
@@ -133,14 +144,6 @@ class RedisServer:
             *pubsub.PublishCommands(self.services).commands(),
             *cluster.DISABLED,
         ]
-        self.table.add(self.commands)
-        self.table.on_script_command = self.services.monitors.on_script_command
-        self._cluster_table = CommandTable(UNSUPPORTED)
-        self._cluster_table.add(self.commands + cluster.COMMANDS)
-        self.cut_off: CutOffMonitor = CutOffMonitor(self.services)
-        self.sentinel: SentinelPort = SentinelPort(env, self.cut_off)
-        env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
-        env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
 
     def _scripting_commands(self) -> list[RedisCommand[RedisClient]]:
         env, interpreter, cache = self.env, self._interpreter, self.dispatcher.transfer.scripts
