@@ -19,7 +19,7 @@ from itertools import count
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
-from raftcache.cli.transfer.namespace_commands import Command
+from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
 from raftcache.gateway.redis.rdb.parts import (
@@ -77,15 +77,11 @@ class KeyTtl:
 class CollectionWriter:
     """Writes collections part by part, and overwrites existing keys. Call `flush` at the end.
 
-    `run` runs commands atomically in each slot, and returns their replies, with an exception for each error.
-
     A key that is invalid, too large or forbidden keeps its old value, and is passed to `on_refused` with the error. The
     methods raise every other `RaftCacheError`, and `CliError`.
     """
 
-    def __init__(
-        self, run: Callable[[list[Command]], list[Any]], on_refused: Callable[[bytes, RaftCacheError], None]
-    ) -> None:
+    def __init__(self, run: RunCommands, on_refused: Callable[[bytes, RaftCacheError], None]) -> None:
         self.written = 0
         """The number of keys that have been written completely."""
         self._run = run

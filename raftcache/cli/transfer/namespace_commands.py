@@ -2,6 +2,7 @@
 is needed.
 """
 
+from collections.abc import Callable
 from io import BytesIO
 from typing import Any
 
@@ -10,6 +11,8 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 
 Command = list[bytes]
 """The name and the arguments of a Redis command."""
+RunCommands = Callable[[list[Command]], list[Any]]
+"""Runs commands atomically in each slot, and returns their replies, with an exception for each error."""
 
 
 class ErrorReply(Exception):

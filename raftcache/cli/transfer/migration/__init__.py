@@ -7,6 +7,7 @@ that all of that has arrived. A key that is left out, evicted or copied in part 
 - `rdb_import`: reads an RDB file.
 - `redis_export`: writes into a running Redis.
 - `loader`: writes the keys of both imports into the namespaces of their databases.
+- `libraries`: copies the function libraries.
 - `remote`: the connection to a Redis.
 - `report`: shows the progress, and names what is left out.
 

@@ -12,6 +12,7 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import plural
 from raftcache.cli.transfer.collection_writer import KeyTtl
+from raftcache.cli.transfer.migration.libraries import copy_library
 from raftcache.cli.transfer.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.gateway.redis.rdb.encoding import RdbError
@@ -45,7 +46,7 @@ def import_rdb(head: bytes, file: IO[bytes], database: int | None, target: Targe
                 + "if Redis can load it, import from that Redis: raftcache import redis://HOST",
             ) from error
         for code in libraries if run.only is None else ():
-            run.report.copy_library(code, run.run_command)
+            copy_library(code, run.run_command, run.report)
         run.finish(sizes, len(libraries), output)
 
 

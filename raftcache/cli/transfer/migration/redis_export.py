@@ -13,8 +13,9 @@ from raftcache.cli.toolkit.output import join_names, note, plural
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.databases import is_database
 from raftcache.cli.transfer.exporter import Exporter
+from raftcache.cli.transfer.migration.libraries import LIST_LIBRARIES, copy_libraries
 from raftcache.cli.transfer.migration.remote import open_remote
-from raftcache.cli.transfer.migration.report import LIST_LIBRARIES, MigrationReport
+from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.clock import SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied
@@ -55,7 +56,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
                 (libraries,) = NamespaceCommands(admin, "").read([LIST_LIBRARIES])
             except (InvalidRequest, PermissionDenied) as error:
                 libraries = error
-            report.copy_libraries(libraries, remote.write)
+            copy_libraries(libraries, remote.write, report)
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
         if info.get("evicted_keys") != remote.info().get("evicted_keys"):
             raise CliError(

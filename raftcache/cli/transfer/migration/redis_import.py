@@ -17,9 +17,10 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural
 from raftcache.cli.transfer.collection_reader import UnreadableKey, read_parts, read_small
 from raftcache.cli.transfer.collection_writer import KeyTtl
+from raftcache.cli.transfer.migration.libraries import LIST_LIBRARIES, copy_libraries
 from raftcache.cli.transfer.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.cli.transfer.migration.remote import NO_TTL, RemoteRedis, open_remote
-from raftcache.cli.transfer.migration.report import LIST_LIBRARIES, MigrationReport
+from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.rdb.parts import COLLECTION_TYPES
@@ -61,7 +62,7 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
             note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
         libraries = info.get("number_of_libraries")
         if run.only is None and libraries != "0":
-            run.report.copy_libraries(source.try_call(*LIST_LIBRARIES), run.run_command)
+            copy_libraries(source.try_call(*LIST_LIBRARIES), run.run_command, run.report)
         run.finish(sizes, int(libraries or 0), output)
 
 

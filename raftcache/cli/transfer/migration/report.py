@@ -6,17 +6,13 @@ from typing import Any
 
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import note, plural, printable
-from raftcache.cli.transfer.collection_reader import by_name, is_unknown_command
+from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.gateway.redis.rdb.parts import CollectionPart
 
 LOSSES_SHOWN = 20
 """How many losses are printed for each cause, so that a frequent cause does not hide the others."""
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
-LIST_LIBRARIES = [b"FUNCTION", b"LIST", b"WITHCODE"]
-
-RunCommands = Callable[[list[list[bytes]]], list[Any]]
 
 
 class MigrationReport:
@@ -55,30 +51,11 @@ class MigrationReport:
     def with_progress(self, run: RunCommands) -> RunCommands:
         """Returns `run`, changed so that it shows the progress while a large key is written."""
 
-        def run_and_show(commands: list[list[bytes]]) -> list[Any]:
+        def run_and_show(commands: list[Command]) -> list[Any]:
             self.maybe_show_progress()
             return run(commands)
 
         return run_and_show
-
-    def copy_library(self, code: bytes, run: RunCommands) -> None:
-        """Loads a function library through `run`, and counts it as copied or lost."""
-        try:
-            (reply,) = run([[b"FUNCTION", b"LOAD", b"REPLACE", code]])
-        except (InvalidRequest, PermissionDenied) as error:
-            reply = error
-        if isinstance(reply, Exception):
-            first_line = code[:80].partition(b"\n")[0]
-            self.lose("library", f"refused the function library {printable(first_line)}: {reply}")
-        else:
-            self.libraries += 1
-
-    def copy_libraries(self, listed: Any, run: RunCommands) -> None:
-        """Copies the function libraries in `listed`, the reply to `LIST_LIBRARIES`."""
-        if isinstance(listed, Exception) and not is_unknown_command(listed):
-            self.lose("library", f"left out the function libraries, which cannot be listed: {listed}")
-        for library in listed if isinstance(listed, list) else ():
-            self.copy_library(by_name(library)[b"library_code"], run)
 
     def refuse(self, key: bytes, reason: object) -> None:
         """Counts a key that cannot be read or written."""
