@@ -89,7 +89,7 @@ class ReplicaReader:
                 shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
             read_index.first_machine = read_index.first_machine or machine
             is_fresh = machine is read_index.first_machine and machine.applied_index >= read_index.index
-            if not is_fresh or (machine.expiring and not knows_time):
+            if not is_fresh or (machine.has_ttls and not knows_time):
                 raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
         self.shard_time_ms: int = max(shard_time_ms, machine.clock_ms)
         """The shard time of the reads."""

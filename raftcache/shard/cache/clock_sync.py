@@ -170,7 +170,7 @@ class ClockSync:
         """
         lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
         hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
-        if replica.machine is not None and replica.machine.expiring and not lo_ms <= estimate_ms < hi_ms:
+        if replica.machine is not None and replica.machine.has_ttls and not lo_ms <= estimate_ms < hi_ms:
             replica.unquiesce()
 
     def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
@@ -213,7 +213,7 @@ class ClockSync:
             # A shard of a new cluster. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.has_leader_time and not poll.has_continuous_estimate:
-            if machine.expiring and now_ns < poll.began_ns + machine.ownership.delegation_ms * NS_PER_MS:
+            if machine.has_ttls and now_ns < poll.began_ns + machine.ownership.delegation_ms * NS_PER_MS:
                 replica.unquiesce()
                 return
             outage_ms = earliest_ms - machine.time_of_day_ms

@@ -102,7 +102,7 @@ class KeyExpirer:
         quiesced, self._due_soon = [replica for replica in self._due_soon if replica.is_quiesced], []
         for replica in dict.fromkeys(self._registry.to_visit() + quiesced):
             machine = replica.machine
-            if machine is None or not (machine.expiring or _has_expired_results(machine, replica.clock.now_ms(now_ns))):
+            if machine is None or not (machine.has_ttls or _has_expired_results(machine, replica.clock.now_ms(now_ns))):
                 continue
             if machine.is_open and replica.is_clock_synced:
                 added = machine.expiries.added

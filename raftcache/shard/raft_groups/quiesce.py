@@ -188,7 +188,7 @@ class Quiescer:
         if replica.stopped or machine is None or self._registry.node_of(raft.leader) != node:
             return False
         # After a restart, only a new entry tells it the shard's time.
-        return raft.is_caught_up_at(term, index) and (replica.clock.has_leader_time or not machine.expiring)
+        return raft.is_caught_up_at(term, index) and (replica.clock.has_leader_time or not machine.has_ttls)
 
     def _quiesce_follower(self, replica: Replica, groups: QuiescedFollowers) -> None:
         groups.active.remove(replica.replica_id)

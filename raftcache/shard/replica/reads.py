@@ -299,7 +299,7 @@ class PendingReads:
         Raises: `NotCached`; `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         operation = request.operation
-        now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.expiring else 0
+        now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.has_ttls else 0
         result = machine.read(operation, request.slot, now_ms, request.namespaces_epoch, True)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE
@@ -311,7 +311,7 @@ class PendingReads:
             self._refuse_unknown(request)
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
             self._pending.redirect(request, self._shard)
-        elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
+        elif not (machine.has_ttls and self._maybe_defer(request, result, machine, now_ms)):
             if type(operation) is Get and type(result) is GetResult and not request.repeated:
                 self._activity.count_lookup(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:

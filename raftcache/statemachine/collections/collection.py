@@ -4,7 +4,7 @@ Its root, which is stored with the key, is `ROOT_HEAD`, the `FieldTimes` of a ha
 
     [unused, seed, state, [level, top node], ...]      one pair for each tree
 
-The first field is an empty array, except in the roots from older backups. A tree with `CountedTree.arrivals` has
+The first field is an empty array, except in the roots from older backups. A tree with `CountedTree.insertion_order` has
 them behind its top node.
 """
 
@@ -88,7 +88,7 @@ class Collection:
                 for position, key in enumerate(keys):
                     target.insert_at(target.count, key, values[position])
             target.move_to_pages()
-            target.arrivals = tree.arrivals
+            target.insertion_order = tree.insertion_order
 
     def encode_pages(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yields the items of `OptimisticCommit.pages`. Of the collection and its forks, only `encode_root` may be used

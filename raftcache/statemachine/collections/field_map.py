@@ -6,7 +6,7 @@ is sorted by a hash of each field, which stands in front of it. That hash is the
 on every node and after any change.
 
 Redis keeps the order of insertion in *small* hashes and sets, which may need many pages. So such a map also has
-`CountedTree.arrivals`: for each item of the tree two bytes, a big-endian number that is higher for a later insertion.
+`CountedTree.insertion_order`: for each item of the tree two bytes, a big-endian number that is higher for a later insertion.
 The number for the next insertion follows them.
 """
 
@@ -75,10 +75,10 @@ class FieldMap:
         if leaf is None:
             key = self._key_of(field)
             old = tree.put(key, value)
-            if tree.arrivals and not self._is_small(tree.count, [field, value]):
-                tree.arrivals = b""
-            elif tree.arrivals and old is None:
-                self._note_arrival(tree.rank(key))
+            if tree.insertion_order and not self._is_small(tree.count, [field, value]):
+                tree.insertion_order = b""
+            elif tree.insertion_order and old is None:
+                self._note_insertion(tree.rank(key))
             self._maybe_drop_hashes()
             return old
         page_bytes = self.collection.pager.page_bytes
@@ -101,9 +101,9 @@ class FieldMap:
         if leaf is not None:
             return self._tree.remove_at(leaf.keys.index(field))[1] if field in leaf.keys else None
         tree, key = self._tree, self._key_of(field)
-        if tree.arrivals and tree.get(key) is not None:
+        if tree.insertion_order and tree.get(key) is not None:
             at = 2 * tree.rank(key)
-            tree.arrivals = tree.arrivals[:at] + tree.arrivals[at + 2 :]
+            tree.insertion_order = tree.insertion_order[:at] + tree.insertion_order[at + 2 :]
         old = tree.remove(key)
         self._maybe_drop_hashes()
         return old
@@ -115,8 +115,8 @@ class FieldMap:
 
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
         """Like `CountedTree.chunks`, but yields fields and values, by default those of the whole map."""
-        if self._tree.arrivals:
-            fields, values = self._in_order_of_arrival()
+        if self._tree.insertion_order:
+            fields, values = self._in_insertion_order()
             end = len(fields) if hi < 0 else hi
             if lo < end:
                 yield fields[lo:end], values[lo:end]
@@ -135,8 +135,8 @@ class FieldMap:
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:
             return 0, leaf.keys.copy(), leaf.values.copy()
-        if tree.arrivals:
-            all_fields, all_values = self._in_order_of_arrival()
+        if tree.insertion_order:
+            all_fields, all_values = self._in_insertion_order()
             return 0, all_fields, all_values
         found: list[bytes] = []
         found_values: list[bytes] = []
@@ -165,7 +165,7 @@ class FieldMap:
         keys = sorted(items)
         if self._is_small(len(keys), [*leaf.keys, *leaf.values, field, value]):
             numbers = {key: number for number, key in enumerate(items)}
-            self._tree.arrivals = pack(f">{len(keys) + 1}H", *[numbers[key] for key in keys], len(keys))
+            self._tree.insertion_order = pack(f">{len(keys) + 1}H", *[numbers[key] for key in keys], len(keys))
         self._tree.set_only_leaf(keys, [items[key] for key in keys])
         self._tree.move_to_pages()
 
@@ -179,36 +179,40 @@ class FieldMap:
             and max(map(len, strings)) <= SMALL_ELEMENT_BYTES_MAX
         )
 
-    def _arrival_numbers(self) -> tuple[int, ...]:
-        return unpack(f">{len(self._tree.arrivals) // 2}H", self._tree.arrivals)
+    def _insertion_numbers(self) -> tuple[int, ...]:
+        return unpack(f">{len(self._tree.insertion_order) // 2}H", self._tree.insertion_order)
 
-    def _note_arrival(self, rank: int) -> None:
+    def _note_insertion(self, rank: int) -> None:
         """Gives the item that was inserted at position `rank` the highest number."""
-        arrivals = self._tree.arrivals
-        if arrivals.endswith(b"\xff\xff"):
-            numbers = self._arrival_numbers()
+        insertion_order = self._tree.insertion_order
+        if insertion_order.endswith(b"\xff\xff"):
+            numbers = self._insertion_numbers()
             ascending = sorted(numbers)
-            arrivals = pack(f">{len(numbers)}H", *[bisect_left(ascending, number) for number in numbers])
-        following = (int.from_bytes(arrivals[-2:], "big") + 1).to_bytes(2, "big")
-        self._tree.arrivals = arrivals[: 2 * rank] + arrivals[-2:] + arrivals[2 * rank : -2] + following
+            insertion_order = pack(f">{len(numbers)}H", *[bisect_left(ascending, number) for number in numbers])
+        following = (int.from_bytes(insertion_order[-2:], "big") + 1).to_bytes(2, "big")
+        self._tree.insertion_order = (
+            insertion_order[: 2 * rank] + insertion_order[-2:] + insertion_order[2 * rank : -2] + following
+        )
 
-    def _in_order_of_arrival(self) -> Chunk:
-        """Returns all fields and values of a map that has `CountedTree.arrivals`, in the order of their insertion."""
+    def _in_insertion_order(self) -> Chunk:
+        """Returns all fields and values of a map that has `CountedTree.insertion_order`, in the order of their insertion."""
         keys: list[bytes] = []
         values: list[bytes] = []
         for some_keys, some_values in self._tree.chunks(0, self._tree.count):
             keys += some_keys
             values += some_values
-        ranks = sorted(range(len(keys)), key=self._arrival_numbers().__getitem__)
+        ranks = sorted(range(len(keys)), key=self._insertion_numbers().__getitem__)
         return [keys[rank][_HASH_BYTES:] for rank in ranks], [values[rank] for rank in ranks]
 
     def _maybe_drop_hashes(self) -> None:
         """Removes the hash in front of each field if the last change has shrunk the map to a single leaf."""
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:
-            fields, values = self._in_order_of_arrival() if tree.arrivals else (_fields_of(leaf.keys), leaf.values)
+            fields, values = (
+                self._in_insertion_order() if tree.insertion_order else (_fields_of(leaf.keys), leaf.values)
+            )
             tree.set_only_leaf(fields, values.copy())
-            tree.arrivals = b""
+            tree.insertion_order = b""
 
 
 def _fields_of(keys: list[bytes]) -> list[bytes]:

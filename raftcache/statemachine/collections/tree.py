@@ -87,7 +87,7 @@ class CountedTree:
         self._top = top
         self.count = count
         """The number of items."""
-        self.arrivals = b""
+        self.insertion_order = b""
         """The order in which a small `FieldMap` got its items, or b"". The tree only stores it with its top node."""
         self._last_read: Leaf | None = None
         """A cache of the last leaf of ordinary size that was read. Commands often read an item and then change it."""
@@ -95,7 +95,7 @@ class CountedTree:
     def fork(self, pager: Pager) -> "CountedTree":
         """Returns a tree with the same items that can be changed through `pager` without changing this one."""
         fork = CountedTree(pager, self._top, self.count)
-        fork.arrivals = self.arrivals
+        fork.insertion_order = self.insertion_order
         return fork
 
     def only_leaf(self) -> Leaf | None:
@@ -507,9 +507,9 @@ class CountedTree:
         """Returns the top node as an array for `decode_tree`, and the bytes that the tree counts toward a quota."""
         top = self._top
         encoded: list[Any] = [top.level if isinstance(top, Branch) else 0, top.fields()]
-        if self.arrivals:
-            encoded.append(self.arrivals)
-        return encoded, _subtree_footprint(top) + len(self.arrivals)
+        if self.insertion_order:
+            encoded.append(self.insertion_order)
+        return encoded, _subtree_footprint(top) + len(self.insertion_order)
 
     def _encode_children(self, branch: Branch) -> Iterator[tuple[int, bytes]]:
         for at, child in enumerate(branch.children):
@@ -538,7 +538,7 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
     top = node_of(encoded[0], encoded[1])
     tree = CountedTree(pager, top, top.item_count())
     if len(encoded) > 2:
-        tree.arrivals = encoded[2]
+        tree.insertion_order = encoded[2]
     return tree
 
 

@@ -113,7 +113,7 @@ def test_fields_expire_at_their_time_of_day_after_a_restore(
     assert 0 == result.exit_code, result.output
     wire, (machine,) = new.connect(new.nodes[1]), machines(new, 1)
     assert [[-2, pytest.approx(9, abs=2), -1], 0] == wire.pipeline("HTTL h FIELDS 3 field1 field2 kept", "EXISTS gone")
-    new.until(lambda: not machine.expiring and not machine.keys_in(PAGES))
+    new.until(lambda: not machine.has_ttls and not machine.keys_in(PAGES))
     assert [b"kept"] == wire.call("HKEYS h")
 
 

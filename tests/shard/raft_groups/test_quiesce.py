@@ -197,9 +197,9 @@ def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
     machine = leader.replica().machine
     assert machine is not None
     nodes.tick(79)
-    assert (True, 1) == (all_quiesced(nodes), machine.expiring)
+    assert (True, 1) == (all_quiesced(nodes), machine.table.expiring)
     nodes.tick()
-    assert 0 == machine.expiring
+    assert 0 == machine.table.expiring
 
 
 def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:

@@ -103,7 +103,7 @@ class ClientState:
         self.protocol: int = 2
         self.name: bytes = b""
         self.last_command = "NULL"
-        self.switches = ""
+        self.flag_letters = ""
         """The letters of CLIENT LIST for CLIENT NO-EVICT and NO-TOUCH, if they are on."""
         self.lib_info: dict[bytes, bytes] = {}
         """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""

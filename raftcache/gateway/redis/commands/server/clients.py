@@ -78,7 +78,7 @@ def _set_switch(client: RedisClient, on: bool, letter: str) -> object:
     """Runs CLIENT NO-EVICT or NO-TOUCH, which only set a `letter` among the flags of CLIENT LIST. A client exempt from being
     disconnected could exhaust the node's memory, and a replica does not know whose read it serves.
     """
-    client.switches = client.switches.replace(letter, "") + letter * on
+    client.flag_letters = client.flag_letters.replace(letter, "") + letter * on
     return "OK"
 
 
@@ -87,7 +87,7 @@ def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
     flags = "b" if client.is_blocked() else "x" if client.transaction.open else "P" if client.subscriptions else ""
     if tracking is not None:
         flags += "t" + "R" * tracking.is_redirect_broken + "B" * tracking.options.bcast
-    flags += "r" * (client.consistency is Consistency.STALE) + "".join(sorted(client.switches, reverse=True))
+    flags += "r" * (client.consistency is Consistency.STALE) + "".join(sorted(client.flag_letters, reverse=True))
     return flags or "N"
 
 

@@ -250,7 +250,7 @@ def test_fields_are_removed_without_a_read_also_on_a_full_disk(kind: str) -> Non
     listener.replies(1)
     cache.take()
     node.disk_free = node.settings.storage.disk_free_bytes_min - 1
-    servers.until(lambda: not node.replica().machine.expiring)
+    servers.until(lambda: not node.replica().machine.has_ttls)
     events = sorted((channel[15:], event) for _, channel, event in listener.replies(3))
     assert [(b"gone", b"del"), (b"gone", b"hexpired"), (b"h", b"hexpired")] == events
     assert ({b"h", b"gone", long_key}, used) == (set(cache.take()), wire.call("MEMORY USAGE h"))
@@ -275,7 +275,7 @@ def test_many_fields_are_removed_in_bounded_rounds(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(CallExecutor, "expire_fields", note_lengths)
     servers.tick()
-    assert not servers.nodes[1].replica().machine.expiring
+    assert not servers.nodes[1].replica().machine.has_ttls
     removed = [(old[0] - new[0], old[1] - new[1]) for old, new in pairwise(lengths)]
     assert (ROUND_FIELDS_MIN, 2) == tuple(map(max, zip(*removed, strict=True)))
     check_pages_of(servers)

@@ -32,12 +32,14 @@ def test_a_small_collection_keeps_the_order_of_insertion() -> None:
 
 @pytest.mark.interpreted
 def test_the_order_outlasts_the_highest_number() -> None:
-    """A hash whose fields come and go reaches the end of the numbers of arrival, and is then numbered anew."""
+    """A hash whose fields come and go reaches the end of the numbers of insertion, and is then numbered anew."""
     fields = FieldMap(new_collection(ValueType.HASH, bytes(16), StoredCollection(ValueType.HASH, 64), 64))
     names, tree = [b"field %d" % number for number in range(30)], fields.collection.trees[0]
     for name in names[:20]:
         fields.put(name, b"")
-    tree.arrivals = struct.pack(">21H", *(number + 0xFFFF - 22 for number in struct.unpack(">21H", tree.arrivals)))
+    tree.insertion_order = struct.pack(
+        ">21H", *(number + 0xFFFF - 22 for number in struct.unpack(">21H", tree.insertion_order))
+    )
     for name in names[20:]:
         fields.put(name, b"")
     assert [names] == [chunk for chunk, _ in fields.chunks()]
