@@ -16,6 +16,7 @@ The packages, from the top layer down. Imports point only down this list.
 - `catalog`: the cluster metadata and the rules for changing it.
 - `storage`: the write-ahead log, the stored state and backups.
 - `transport`: connections and RPCs between nodes.
+- `rdb`: Redis' format of DUMP and RDB files, and the parts in which collections are copied.
 - `statemachine`: the deterministic key-value state machine.
 - `auth`: users, roles and tokens, and the decision who may do what.
 - `raft`: the Raft algorithm, without I/O.

@@ -9,7 +9,7 @@ with atheris.instrument_imports(
         "raftcache.gateway.grpc.server",
         "raftcache.net.http2",
         "raftcache.gateway.redis.protocol.parser",
-        "raftcache.gateway.redis.rdb",
+        "raftcache.rdb",
         "raftcache.formats",
         "raftcache.dataclass_format",
         "raftcache.statemachine.codec",

@@ -12,8 +12,8 @@ from typing import IO
 
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import Corruption
-from raftcache.gateway.redis.rdb.parts import CollectionPart
-from raftcache.gateway.redis.rdb.stored import parts_of
+from raftcache.rdb.parts import CollectionPart
+from raftcache.rdb.stored import parts_of
 from raftcache.statemachine.collections.bitmap import value_of_root
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.pager import ReadOnlyPages

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.client.model.arguments import UINT64_MAX
-from raftcache.gateway.redis.rdb.parts import (
+from raftcache.rdb.parts import (
     PART_BYTES_MAX,
     CollectionPart,
     ConsumerState,

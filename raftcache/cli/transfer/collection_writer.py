@@ -22,7 +22,7 @@ from typing import IO, Any
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
-from raftcache.gateway.redis.rdb.parts import (
+from raftcache.rdb.parts import (
     PART_BYTES_MAX,
     PART_ELEMENTS_MAX,
     CollectionPart,
@@ -31,7 +31,7 @@ from raftcache.gateway.redis.rdb.parts import (
     batch_elements,
     bytes_of,
 )
-from raftcache.gateway.redis.rdb.values import dump_collection
+from raftcache.rdb.values import dump_collection
 from raftcache.statemachine.model.slots import slot_of, tag_of
 from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 

@@ -26,8 +26,8 @@ from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
 from raftcache.cli.transfer.migration.rdb_import import import_rdb
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.clock import SystemClock
-from raftcache.gateway.redis.rdb.files import HEADER
-from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.rdb.files import HEADER
+from raftcache.rdb.parts import CollectionPart
 
 LINE_BYTES_MAX = 256 << 20
 """The longest line that is read. It fits the largest element even if JSON escapes every byte as six characters."""

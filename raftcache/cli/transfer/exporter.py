@@ -12,7 +12,7 @@ from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, Names
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.redis.rdb.parts import COLLECTION_TYPES, CollectionPart
+from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart
 
 GROUP_KEYS = 64
 """The most keys that an export handles as one group. A single call reads the first elements of all collections in the

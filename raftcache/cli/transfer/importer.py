@@ -19,7 +19,7 @@ from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.rdb.parts import CollectionPart
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
 PROBE_EXPIRY_MS = 4_102_444_800_000

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftcache.cli.toolkit.output import bytes_document
-from raftcache.gateway.redis.rdb.parts import (
+from raftcache.rdb.parts import (
     COLLECTION_TYPES,
     CollectionPart,
     ConsumerState,

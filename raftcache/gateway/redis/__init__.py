@@ -19,5 +19,4 @@ Imports point down this list:
 - `lua`: runs scripts in a child process.
 - `execution`: defines what a command is, and runs the commands of one slot atomically at its leader.
 - `protocol`: parses commands and encodes replies.
-- `rdb`: reads and writes the format of DUMP and of RDB files.
 """

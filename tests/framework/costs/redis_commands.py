@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 import hiredis
 import lzf
 
-from raftcache.gateway.redis.rdb.encoding import encode_length, seal_payload
-from raftcache.gateway.redis.rdb.parts import ConsumerState, GroupState, PendingState, StreamMetadata, into_parts
-from raftcache.gateway.redis.rdb.values import dump_collection, dump_string
+from raftcache.rdb.encoding import encode_length, seal_payload
+from raftcache.rdb.parts import ConsumerState, GroupState, PendingState, StreamMetadata, into_parts
+from raftcache.rdb.values import dump_collection, dump_string
 
 Command = list[bytes]
 

@@ -19,8 +19,8 @@ from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.sync_client import Client
 from raftcache.clock import SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
-from raftcache.gateway.redis.rdb.encoding import RdbError
-from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.rdb.encoding import RdbError
+from raftcache.rdb.parts import CollectionPart
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 

@@ -15,8 +15,8 @@ from raftcache.cli.transfer.collection_writer import KeyTtl
 from raftcache.cli.transfer.migration.libraries import copy_library
 from raftcache.cli.transfer.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.cli.transfer.migration.report import MigrationReport
-from raftcache.gateway.redis.rdb.encoding import RdbError
-from raftcache.gateway.redis.rdb.files import FileKey, read_file
+from raftcache.rdb.encoding import RdbError
+from raftcache.rdb.files import FileKey, read_file
 
 
 def import_rdb(head: bytes, file: IO[bytes], database: int | None, target: Target, output: str, *, yes: bool) -> None:

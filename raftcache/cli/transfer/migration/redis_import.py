@@ -23,7 +23,7 @@ from raftcache.cli.transfer.migration.remote import NO_TTL, RemoteRedis, open_re
 from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.rdb.parts import COLLECTION_TYPES
+from raftcache.rdb.parts import COLLECTION_TYPES
 
 PAGE_KEYS = 250
 """The COUNT of each SCAN. It is small because Redis holds the values of one page in its output buffer."""

@@ -8,7 +8,7 @@ from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import note, plural, printable
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.gateway.redis.rdb.parts import CollectionPart
+from raftcache.rdb.parts import CollectionPart
 
 LOSSES_SHOWN = 20
 """How many losses are printed for each cause, so that a frequent cause does not hide the others."""

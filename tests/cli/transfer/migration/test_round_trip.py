@@ -14,7 +14,7 @@ from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer import collection_writer
 from raftcache.cli.transfer.migration import report
-from raftcache.gateway.redis.rdb.encoding import FOOTER_BYTES, encode_string, encode_time
+from raftcache.rdb.encoding import FOOTER_BYTES, encode_string, encode_time
 from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port

@@ -14,7 +14,7 @@ from raftcache.auth.table import AuthTable, User
 from raftcache.catalog import libraries as limits
 from raftcache.catalog.libraries import Library, restored_libraries, without_orphans
 from raftcache.errors import OutcomeUnknown
-from raftcache.gateway.redis.rdb.encoding import encode_string, seal_payload
+from raftcache.rdb.encoding import encode_string, seal_payload
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import Comparison

@@ -1,4 +1,4 @@
-"""DUMP and RESTORE, which exchange the value of a key with Redis and its tools, in the format of `rdb`."""
+"""DUMP and RESTORE, which exchange the value of a key with Redis and its tools, in the format of `raftcache.rdb`."""
 
 from functools import partial
 from itertools import chain
@@ -12,9 +12,9 @@ from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, STRING, ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEAD_BYTES
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.gateway.redis.rdb.encoding import Charge, RdbError, RdbReader, open_payload
-from raftcache.gateway.redis.rdb.stored import fill, fill_hash, parts_of
-from raftcache.gateway.redis.rdb.values import dump_collection, dump_string, read_value
+from raftcache.rdb.encoding import Charge, RdbError, RdbReader, open_payload
+from raftcache.rdb.stored import fill, fill_hash, parts_of
+from raftcache.rdb.values import dump_collection, dump_string, read_value
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType
 

@@ -56,10 +56,10 @@ from raftcache.gateway.redis.protocol.replies import (
     text,
 )
 from raftcache.gateway.redis.protocol.rpcs import RunningScript
-from raftcache.gateway.redis.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.script_cache import sha1_hex
 from raftcache.ids import NodeId
+from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
 
 _RDB_VERSION: Final = 10
 """The version of a dump. It is that of Redis 7.0, so that every release with functions accepts it."""

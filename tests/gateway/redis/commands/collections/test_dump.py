@@ -8,9 +8,9 @@ import lzf
 import pytest
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.rdb.encoding import encode_length, encode_string, seal_payload
-from raftcache.gateway.redis.rdb.values import dump_string
 from raftcache.ids import ShardId
+from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
+from raftcache.rdb.values import dump_string
 from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_data import FAR_MS, PROGRAMS, connect, content, every_type, fill, real_server
 from tests.framework.gateway.redis_servers import RedisServers, Wire, assert_nothing_is_held

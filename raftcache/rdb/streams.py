@@ -14,7 +14,7 @@ from io import BytesIO
 from itertools import chain
 from typing import Final
 
-from raftcache.gateway.redis.rdb.encoding import (
+from raftcache.rdb.encoding import (
     Charge,
     RdbError,
     RdbReader,
@@ -23,8 +23,8 @@ from raftcache.gateway.redis.rdb.encoding import (
     encode_time,
     parse_number,
 )
-from raftcache.gateway.redis.rdb.packed import encode_listpack, encode_listpack_item, read_listpack
-from raftcache.gateway.redis.rdb.parts import (
+from raftcache.rdb.packed import encode_listpack, encode_listpack_item, read_listpack
+from raftcache.rdb.parts import (
     CollectionPart,
     ConsumerState,
     Element,

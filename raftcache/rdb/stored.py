@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.rdb.encoding import Charge, RdbError
-from raftcache.gateway.redis.rdb.parts import (
+from raftcache.rdb.encoding import Charge, RdbError
+from raftcache.rdb.parts import (
     CollectionPart,
     ConsumerState,
     Element,
@@ -14,7 +14,7 @@ from raftcache.gateway.redis.rdb.parts import (
     StreamMetadata,
     into_parts,
 )
-from raftcache.gateway.redis.rdb.streams import GROUP_RECORD_BYTES, pack_id
+from raftcache.rdb.streams import GROUP_RECORD_BYTES, pack_id
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.consumer_groups import PendingEntry, add_group, groups_of
 from raftcache.statemachine.collections.element_list import ElementList

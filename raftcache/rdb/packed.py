@@ -12,7 +12,7 @@ item to `outer`.
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raftcache.gateway.redis.rdb.encoding import RdbError, RdbReader
+from raftcache.rdb.encoding import RdbError, RdbReader
 
 _END: Final = 0xFF
 _LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}

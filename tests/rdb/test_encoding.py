@@ -4,7 +4,7 @@ from io import BytesIO
 
 import pytest
 
-from raftcache.gateway.redis.rdb.encoding import (
+from raftcache.rdb.encoding import (
     RdbError,
     RdbReader,
     encode_length,

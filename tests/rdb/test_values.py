@@ -7,11 +7,11 @@ from io import BytesIO
 
 import pytest
 
-from raftcache.gateway.redis.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
-from raftcache.gateway.redis.rdb.files import read_file
-from raftcache.gateway.redis.rdb.packed import encode_listpack, encode_listpack_item
-from raftcache.gateway.redis.rdb.parts import CollectionPart
-from raftcache.gateway.redis.rdb.values import read_value
+from raftcache.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
+from raftcache.rdb.files import read_file
+from raftcache.rdb.packed import encode_listpack, encode_listpack_item
+from raftcache.rdb.parts import CollectionPart
+from raftcache.rdb.values import read_value
 
 
 def parts_in(data: bytes) -> list[CollectionPart]:

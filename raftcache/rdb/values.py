@@ -12,8 +12,8 @@ from io import BytesIO
 from itertools import zip_longest
 from typing import Final
 
-from raftcache.gateway.redis.rdb import streams
-from raftcache.gateway.redis.rdb.encoding import (
+from raftcache.rdb import streams
+from raftcache.rdb.encoding import (
     VALKEY_VERSION,
     Charge,
     RdbError,
@@ -24,8 +24,8 @@ from raftcache.gateway.redis.rdb.encoding import (
     parse_number,
     seal_payload,
 )
-from raftcache.gateway.redis.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
-from raftcache.gateway.redis.rdb.parts import CollectionPart, Element, into_parts
+from raftcache.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
+from raftcache.rdb.parts import CollectionPart, Element, into_parts
 from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
 _STRING: Final = 0

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import IO, Final
 
-from raftcache.gateway.redis.rdb.encoding import LIBRARY_OPCODE, RdbError, RdbReader, is_known_version
-from raftcache.gateway.redis.rdb.parts import CollectionPart
-from raftcache.gateway.redis.rdb.values import read_value
+from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, RdbReader, is_known_version
+from raftcache.rdb.parts import CollectionPart
+from raftcache.rdb.values import read_value
 
 HEADER: Final = re.compile(rb"(?:REDIS\d|VALKEY)\d{3}")
 
