@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import SEEDS, Comparison
 from tests.framework.gateway.redis_servers import RedisServers, Wire, packed, script
@@ -50,6 +51,44 @@ def test_a_pipeline_does_not_overtake_a_blocked_client(commands: list[str], expe
     waiter = block(servers.connect(servers.nodes[1]), "BLPOP q 0")
     assert expected == servers.connect(servers.nodes[1]).pipeline(*commands)
     assert [b"q", b"a"] == at_once(waiter)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes_leader", [False, True])
+@pytest.mark.parametrize("fault", ["lose_answers", "hold_calls"])
+@pytest.mark.parametrize("word", [b"RPUSH", b"BLPOP"])
+def test_a_cut_pipeline_in_doubt_applies_once(word: bytes, fault: str, changes_leader: bool) -> None:
+    """The response to the pipeline or to the woken client is lost, or the request arrives after its retry."""
+    servers = RedisServers(kind="pinned")
+    nodes, writer, waiter = servers.nodes, servers.connect(), block(servers.connect(), "BLPOP q 0")
+    setattr(nodes, fault, lambda call: call.kind == LEADER_CALL.number and word in call.payload)
+    writer.send("INCR n", "RPUSH q a", "LLEN q", "INCR n", "LPUSH q b", "INCR n")
+    nodes.run()
+    assert nodes.held or any(call.is_lost for call in nodes.calls)
+    setattr(nodes, fault, lambda call: False)
+    if changes_leader:
+        nodes.make_leader(next(node for node in nodes if not node.leads()))
+    first, _, length, second, _, third = writer.replies(6)
+    ((_, popped),) = waiter.replies(1)
+    while nodes.held:
+        nodes.let_go(nodes.held.pop())
+    pass_ticks(servers, 2)
+    count, left = writer.pipeline("GET n", "LRANGE q 0 -1")
+    assert ([1, 2, 3, b"3"], [b"a", b"b"]) == ([first, second, third, count], sorted([popped, *left]))
+    assert fault == "hold_calls" or (0, b"a") == (length, popped)
+    assert_nothing_waits(servers)
+
+
+def test_a_retried_push_that_has_taken_effect_serves_nobody_again() -> None:
+    """Its second run shows an element that will not be committed."""
+    servers = RedisServers(kind="pinned")
+    nodes, writer = servers.nodes, servers.connect()
+    first, second = (block(servers.connect(), "BLPOP q 0") for _ in range(2))
+    nodes.lose_answers = lambda call: b"RPUSH" in call.payload
+    writer.send("RPUSH q a")
+    assert [b"q", b"a"] == at_once(first)
+    nodes.lose_answers, nodes.hold_calls = lambda call: False, is_pop
+    assert ([1], [], b"") == (writer.replies(1), nodes.held, second.received)
 
 
 def test_other_clients_wait_for_the_handoff_but_pushes_do_not() -> None:
