@@ -89,6 +89,27 @@ def test_an_entry_is_pending_until_it_is_acknowledged() -> None:
     ]
 
 
+def test_a_command_changes_exactly_the_pending_entries_that_it_names() -> None:
+    """Each is a call of its own, so a change that is not stored shows in the next reply."""
+    servers = RedisServers(1, kind="pinned")
+    wire = stream_of(servers, 20)
+    wire.pipeline(*[f"XREADGROUP GROUP g {name} COUNT 1 STREAMS s >" for name in ("ada", "bob", "ada", "bob", "bob")])
+    servers.nodes[1].clock.advance_ns(500 * 10**6)
+    for command, expected in [
+        ("XGROUP DELCONSUMER s g ada", 2),
+        ("XACK s g 5 99", 1),
+        ("XREADGROUP GROUP g bob COUNT 1 STREAMS s 0", [[b"s", [[b"2-0", [b"f", b"v" * 100]]]]]),
+        ("XPENDING s g - + 9", [[b"2-0", b"bob", 0, 2], [b"4-0", b"bob", 500, 1]]),
+        ("XCLAIM s g eve 501 2 4 JUSTID", []),
+        ("XCLAIM s g eve 500 2 4 JUSTID", [b"4-0"]),
+        ("XPENDING s g", [2, b"2-0", b"4-0", [[b"bob", b"1"], [b"eve", b"1"]]]),
+        ("XCLAIM s g eve 0 99 LASTID 8", []),
+    ]:
+        assert expected == wire.call(command), command
+    assert b"9-0" == wire.call("XREADGROUP GROUP g eve STREAMS s >")[0][1][0][0]
+    assert [b"17-0", [], []] == wire.call("XAUTOCLAIM s g bob 9000 0 COUNT 1"), "it looks at ten entries"
+
+
 def test_polling_an_empty_stream_rarely_writes() -> None:
     """A consumer that was just seen causes no log entry."""
     servers = RedisServers(1, kind="pinned")
