@@ -97,7 +97,7 @@ def test_collections_survive_an_interrupted_restore(
 def test_fields_expire_at_their_time_of_day_after_a_restore(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old shard's clock was an hour ahead of the time of day, and 30 s pass until the restore."""
+    """Both shards' clocks are hours ahead of the time of day, and 30 s pass until the restore."""
     old = RedisServers(1, limits=SMALL)
     wire, (machine,) = old.connect(old.nodes[1]), machines(old, 1)
     old.nodes[1].replica().clock._base_ms += 3_600_000
@@ -107,6 +107,7 @@ def test_fields_expire_at_their_time_of_day_after_a_restore(
     archive = BackupArchive(str(tmp_path), "one")
     archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
     new = RedisServers(1, limits=SMALL)
+    new.nodes[1].replica().clock._base_ms += 7_200_000
     new.nodes[1].clock.advance_ns(30 * 10**9)
     serve_admin_calls(new, monkeypatch)
     result = run("backup", "restore", str(tmp_path))

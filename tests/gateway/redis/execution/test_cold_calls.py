@@ -82,6 +82,23 @@ def test_a_scan_reads_no_record_of_a_key_that_is_certainly_alive() -> None:
         assert len(NAMES) + 3 == len(wire.call("SCAN 0 COUNT 999")[1])
 
 
+@pytest.mark.parametrize("is_read", [True, False])
+def test_fields_expire_on_cold_pages(is_read: bool) -> None:
+    """Their TTLs are changed there, and then a read misses them at once, or the leader removes them unasked."""
+    wire = filled()
+    servers, node = wire.servers, wire.servers.nodes[1]
+    wire.call("HEXPIRE hash 60 FIELDS 100 " + " ".join(NAMES[:100]))
+    with cold_pages(servers.nodes):
+        assert [[1], 0, 2] == wire.pipeline("HPERSIST hash FIELDS 1 k0", "HSET hash k1 2", "HINCRBY hash k2 1")
+    with cold_pages(servers.nodes):
+        waits, reads = node.page_cache.waits, node.page_cache.prefetcher.reads
+        node.clock.advance_ns(60 * 10**9)
+        assert not is_read or [None, b"1"] == wire.call("HMGET hash k99 k100")
+        servers.until(lambda: not node.replica().machine.expiring)
+    assert 2 * (node.page_cache.waits - waits) < node.page_cache.prefetcher.reads - reads
+    assert {*NAMES[:2], *NAMES[100:]} == {name.decode() for name in wire.call("HKEYS hash")}
+
+
 FIELDS = [f"f{number}".ljust(100, "x") for number in range(3_000)]
 SOME = FIELDS[::25]
 

@@ -102,6 +102,24 @@ def test_restore_sets_the_ttl_and_keeps_an_existing_key() -> None:
     assert (b"OK", 0) == (call("RESTORE", "k", "1", payload, "REPLACE", "ABSTTL"), call("EXISTS", "k"))
 
 
+def test_a_restored_field_expires_at_its_time() -> None:
+    """Its Unix time is only shown, so the time that it has left must be right too."""
+    wire = single_node()
+    call = caller(wire)
+    wire.pipeline("HSETEX h EX 900 FIELDS 1 f v", "HSET h kept 1")
+    assert (b"OK", [900, -1]) == (call("RESTORE", "k", "0", call("DUMP", "h")), wire.call("HTTL k FIELDS 2 f kept"))
+
+
+def test_a_dump_has_the_limit_of_any_call() -> None:
+    """A collection may be far larger than the memory that one call may take."""
+    servers = RedisServers(1, limits=LimitsSection(value_bytes_max=4096, redis_call_bytes_max=64 << 10))
+    wire = servers.connect(servers.nodes[1])
+    for _ in range(8):
+        wire.call([b"RPUSH", b"k", *[bytes(4000)] * 4])
+    assert "limits.redis_call_bytes_max" in str(wire.call("DUMP k"))
+    assert_nothing_is_held(servers)
+
+
 def test_restore_has_the_keyspace_events_of_redis() -> None:
     """The TTL has no event of its own, and one that has passed only deletes the key."""
     wire = single_node()
@@ -126,7 +144,7 @@ def test_expired_fields_are_neither_restored_nor_dumped() -> None:
 
     assert (b"OK", [b"0", b"2"]) == (restore(-1, 5, FAR_MS), call("HKEYS", "h"))
     assert [1] == call("HPEXPIRE", "h", "1", "FIELDS", "1", "2")
-    servers.until(lambda: call("HLEN", "h") == 1)
+    servers.nodes[1].clock.advance_ns(10**6)
     assert seal_payload(b"\x04\x01\x010\x00", 6) == call("DUMP", "h")
     assert (b"OK", 0) == (restore(5), call("EXISTS", "h"))
 
@@ -144,6 +162,7 @@ HOSTILE = {
     "a module's value": (b"\x07\x01\x00", "Bad data"),
     "a huge string": (b"\x00\x80\x30\x00\x00\x00", "limits.value_bytes_max"),
     "a large element": (b"\x01\x01" + encode_string(bytes(5000)), "limits.value_bytes_max"),
+    "a large field": (b"\x04\x01\x01f" + encode_string(bytes(5000)), "limits.value_bytes_max"),
     "a compressed string": (b"\x00" + compressed(bytes(1 << 20)), "limits.redis_call_bytes_max"),
     "compressed elements": (
         b"\x12\x01\x02" + compressed(bytes(6) + b"\x01\x01" * 9000 + b"\xff"),

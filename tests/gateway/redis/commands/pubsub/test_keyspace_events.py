@@ -180,6 +180,14 @@ def test_events_are_off_until_they_are_configured_and_then_stay_on() -> None:
     servers.until(lambda: not node.engine.watches.watchers)
 
 
+def test_the_flags_choose_the_events_of_both_kinds_of_channels() -> None:
+    """The events of other classes reach neither."""
+    servers = RedisServers(1, kind="pinned")
+    subscriber = subscribed(servers, "KEl")
+    servers.connect(servers.nodes[1]).pipeline("SET a 1", "RPUSH b 1", "DEL b")
+    assert "rpush b, b rpush" == events_of(subscriber)
+
+
 def test_the_pattern_star_gets_only_the_events_of_readable_keys() -> None:
     """The right to all channels reveals no key."""
     servers = SecuredServers(kind="pinned")
@@ -215,3 +223,12 @@ def test_an_expiry_time_is_read_back_exactly() -> None:
         for command in ("RENAME a b", "GET b"):
             node.clock.advance_ns(300_000)
             assert 4000000000123 == wire.pipeline(command, "PEXPIRETIME b")[1]
+
+
+@pytest.mark.parametrize("write", ["SET a 1", "RPUSH a 1"])
+def test_a_copy_has_the_expiry_time_of_its_source(write: str) -> None:
+    """If the source has none, it loses that of the key which it replaces."""
+    servers = RedisServers(1, kind="pinned")
+    wire = servers.connect(servers.nodes[1])
+    assert 4000000000123 == wire.pipeline(write, "PEXPIREAT a 4000000000123", "COPY a b", "PEXPIRETIME b")[-1]
+    assert -1 == wire.pipeline("PERSIST a", "COPY a b REPLACE", "PEXPIRETIME b")[-1]
