@@ -1,12 +1,14 @@
 """Databases, flushes, swaps and scans."""
 
 import random
+from collections.abc import Callable
 
 import pytest
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
+from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE
@@ -283,6 +285,31 @@ def test_a_write_in_doubt_applies_once_across_a_swap(command: str, has_arrived: 
     setattr(servers.nodes, fault, lambda call: False)
     assert b"OK" == other.call("SWAPDB 0 1")
     assert ([1], not has_arrived, has_arrived) == (wire.replies(1), wire.call("EXISTS n"), other.call("EXISTS n"))
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_swap_whose_response_is_lost_applies_once(is_flushed: bool) -> None:
+    """After a flush the retry cannot tell, and reports no refusal. New fencing tokens lie above the old ones."""
+    servers = RedisServers(1)
+    node = servers.nodes[1]
+    wire, other, document = servers.connect(node), servers.connect(node), node.engine.replicated_metadata
+    other.pipeline("SET k zero", "SELECT 1", "SET k one")
+    write, revision, callbacks = document._write, node.replica().machine.revision, []
+
+    def lose_second(old: object, new: object, done: Callable[[object], None]) -> None:
+        callbacks.append(done)
+        write(old, new, done if len(callbacks) != 2 else lambda _: None)
+
+    document._write = lose_second
+    wire.send("SWAPDB 0 1")
+    servers.until(lambda: len(callbacks) == 2)
+    if is_flushed:
+        other.send("FLUSHDB")
+        servers.nodes.run()
+    callbacks[1](OutcomeUnknown("the response was lost"))
+    (reply,) = wire.replies(1)
+    assert reply.startswith("UNCERTAIN" if is_flushed else b"OK")
+    assert (b"one", True) == (wire.call("GET k"), node.engine.metadata.namespaces.token_floor >= revision)
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from raftcache.auth.table import AuthTable, User
 from raftcache.catalog import libraries as limits
 from raftcache.catalog.libraries import Library, restored_libraries, without_orphans
 from raftcache.errors import OutcomeUnknown
-from raftcache.rdb.encoding import encode_string, seal_payload
+from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import Comparison
@@ -148,6 +148,8 @@ def test_only_administrators_supply_code_that_others_run() -> None:
     ]
     assert ([b"lib", b"more"], [b"lib"]) == (names(ada), names(bob))
     assert [b"OK", b"new"] == ada.pipeline("FUNCTION FLUSH", "FCALL f 0")
+    ada.call(load(library(name="more", function="h")))
+    assert (b"OK", [b"more"]) == (root.call("FUNCTION FLUSH"), names(ada))
     assert ("root", "redis.function|load", "ok") in servers.audited("change")
 
 
@@ -198,6 +200,8 @@ def test_libraries_are_bounded() -> None:
         b" " * limits.LIBRARIES_BYTES_MAX,
     ):
         assert "may take" in root.call(load(b"#!lua name=more\n" + code))
+    announced = seal_payload(b"\xf5" + encode_length(limits.LIBRARIES_BYTES_MAX + 1), 10)
+    assert "may take" in root.call([b"FUNCTION", b"RESTORE", announced])
     assert "script_cpu_ms" in root.call(load(b"#!lua name=more\nwhile true do end"))
     assert [b"lib"] == names(root)
 

@@ -35,6 +35,8 @@ def test_monitor_shows_the_commands_of_all_nodes_until_it_is_reset() -> None:
     ] == lines_of(monitor, 6)[:5]
     others[1].call([b"EVAL", b"redis.call('del',1)", b"0"])
     assert {'[1 A] "EVAL" "redis.call(\'del\',1)" "0"', '[1 lua] "del" "1"'} == set(lines_of(monitor, 2))
+    others[1].call([b"EVAL", b"redis.call('set',1,('v'):rep(5000))", b"0"])
+    assert f'[1 lua] "set" "1" "{"v" * 128}... (4872 more bytes)"' in lines_of(monitor, 2)
     assert b"RESET" == monitor.call("RESET")
     wires = [monitor, *others]
     servers.until(lambda: [b"PONG"] * 3 == [each.call("PING") for each in wires] and not is_recording(servers))
@@ -49,6 +51,21 @@ def test_a_monitor_that_loses_its_privilege_gets_no_further_line() -> None:
     other.call("SET hidden 1")
     servers.until(lambda: monitor.closed)
     assert (False, [("root", "redis.monitor", "ok")]) == (b"hidden" in monitor.received, servers.audited("change")[1:])
+
+
+def test_a_monitor_gets_no_line_until_its_rights_are_known_after_a_pause() -> None:
+    """They may have been revoked while the process stood still."""
+    servers = SecuredServers()
+    monitor, other = servers.signed_in("root", "admin"), servers.signed_in("second", "admin")
+    monitor.call("MONITOR")
+    other.call("SET late 1")
+    servers.authorizer.hold_from(1)
+    for _ in range(3):
+        servers.tick()
+    assert b"late" not in monitor.received
+    servers.authorizer.hold_from(0)
+    servers.authorizer.tick()
+    servers.until(lambda: b"late" in monitor.received)
 
 
 @pytest.mark.slow
