@@ -14,7 +14,7 @@ from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer import collection_writer
 from raftcache.cli.transfer.migration import report
-from raftcache.rdb.encoding import FOOTER_BYTES, encode_string, encode_time
+from raftcache.rdb.encoding import FOOTER_BYTES, encode_length, encode_string, encode_time
 from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
@@ -121,6 +121,9 @@ def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeyp
     node.run("import", "--database", 16, "--namespace", "redis-2", stdin=data)
     assert expected == held(node.port, 1) == held(node.port, 2)
     assert "ends too early" in node.run("import", stdin=data[:40], code=ExitCode.FAILURE)
+    cut_list = b"REDIS0012\x01\x01k" + encode_length(3000) + b"\x01a" * 2999
+    assert "ends too early" in node.run("import", stdin=cut_list, code=ExitCode.FAILURE)
+    assert len(expected) == call(node.port, 0, "DBSIZE"), "no part of the list is left"
 
 
 @pytest.mark.slow
@@ -216,3 +219,15 @@ def test_an_interrupt_leaves_no_temporary_key(node: Node, monkeypatch: pytest.Mo
     monkeypatch.setattr(collection_writer.CollectionWriter, "write", write_and_interrupt)
     node.run(*words[way], stdin="\n".join(lines).encode(), code=ExitCode.INTERRUPTED)
     assert {} == held(node.port, 1)
+
+
+@pytest.mark.slow
+def test_an_export_fails_if_redis_evicts(node: Node, tmp_path: Path) -> None:
+    """Redis accepts every write, and loses other keys for them."""
+    call(node.port, 0, "SET", "large", bytes(500_000))
+    with real_server("redis-server", tmp_path) as port:
+        for number in range(8):
+            call(port, 0, "SET", number, bytes(500_000))
+        used = re.findall(r"used_memory:(\d+)", str(call(port, 0, "INFO", "memory")))[0]
+        call(port, 0, "CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", int(used) + 300_000)
+        assert "has evicted keys" in node.run("export", f"redis://127.0.0.1:{port}/0", code=ExitCode.FAILURE)
