@@ -120,4 +120,4 @@ def content(call: Any) -> dict[bytes, object]:
         words = call(b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0")
         return {name: each for name, each in zip(words[::2], words[1::2], strict=True) if b"radix" not in name}
 
-    return {key: (value(key), round(call(b"PEXPIRETIME", key), -6)) for key in call(b"KEYS", b"*")}
+    return {key: (value(key), round(call(b"PEXPIRETIME", key), -4)) for key in call(b"KEYS", b"*")}
