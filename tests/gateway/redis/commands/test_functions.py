@@ -4,6 +4,7 @@ import asyncio
 import random
 import socket
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -13,8 +14,10 @@ from raftcache.auth.roles import Privilege, Role
 from raftcache.auth.table import AuthTable, User
 from raftcache.catalog import libraries as limits
 from raftcache.catalog.libraries import Library, restored_libraries, without_orphans
+from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import Comparison
@@ -344,3 +347,22 @@ def test_damaged_payloads_are_refused_whole() -> None:
         reply = wire.call([b"FUNCTION", b"RESTORE", seal_payload(bytes(data), 10)])
         assert bool(names(wire)) == (reply == b"OK"), data
         wire.call("FUNCTION FLUSH")
+
+
+@pytest.mark.slow
+def test_many_connections_of_a_user_log_each_library_once() -> None:
+    """They also take few RPCs at a time, and those that time out in the queue do not block it."""
+    servers = RedisServers(settings=RedisSection(deadline_ms=1000))
+    wires = [servers.connect() for _ in range(12)]
+    with patch.object(ReplicatedDocument, "_write", autospec=True, side_effect=ReplicatedDocument._write) as write:
+        for number, wire in enumerate(wires):
+            wire.send(load(library(f"return {number}")))
+        assert ([[b"lib"]] * 12, 12) == ([wire.replies(1) for wire in wires], write.call_count)
+    servers.nodes.hold_calls = lambda call: call.kind == ADOPT_NAMESPACES.number
+    for wire in wires:
+        wire.send(load(library(f"return {id(wire)}")))
+    servers.nodes.run()
+    assert 2 == len(servers.nodes.held)
+    servers.until(lambda: all(wire.closed or wire.unread for wire in wires))
+    servers.nodes.hold_calls = lambda call: False
+    assert b"OK" == servers.connect().call("FUNCTION FLUSH")

@@ -122,6 +122,9 @@ class _UserLibraries:
 class _LibraryChange(DatabaseChange):
     """Applies `edit` to the current libraries, and waits until all databases use them. `done` gets what `edit` has
     returned or raised, or the error of the change.
+
+    A node runs one at a time for each user. Concurrent ones would each log their libraries again after every lost race,
+    and would use up the RPCs between the nodes.
     """
 
     awaits_leaders = True
@@ -132,8 +135,18 @@ class _LibraryChange(DatabaseChange):
         self._result: object = None
         self._proposed: dict[str, Library | None] = {}
         """The libraries that the last attempt has written; None stands for a deleted one."""
+        self._queue = client.services.function_commands.setdefault(client.access.permissions.user_id, {})
+
+    def start(self) -> None:
+        self._queue[self] = self.attempt
+        if len(self._queue) == 1:
+            self.attempt()
 
     def _finish(self, done: Done, outcome: object) -> None:
+        was_running = next(iter(self._queue)) is self
+        del self._queue[self]
+        if was_running and self._queue:
+            self._env.loop.call_soon(next(iter(self._queue.values())))
         reply = self._result if outcome == "OK" else outcome
         # The timer of the deadline keeps this object alive, and must not keep the libraries too.
         self._edit, self._result, self._proposed = lambda _: None, None, {}
@@ -163,7 +176,7 @@ def _change(client: RedisClient, name: str, detail: str, edit: Callable[[_UserLi
             client.access.record_change(f"redis.function|{name}", detail, reply)
         done(reply or "OK")
 
-    _LibraryChange(client, edit, on_changed).attempt()
+    _LibraryChange(client, edit, on_changed).start()
 
 
 def _read(client: RedisClient, build_reply: Callable[[list[Library]], Steps], done: Done) -> None:
@@ -175,7 +188,7 @@ def _read(client: RedisClient, build_reply: Callable[[list[Library]], Steps], do
         else:
             done(outcome)
 
-    _LibraryChange(client, lambda draft: list(draft.visible().values()), on_read).attempt()
+    _LibraryChange(client, lambda draft: list(draft.visible().values()), on_read).start()
 
 
 class FunctionCommands:
