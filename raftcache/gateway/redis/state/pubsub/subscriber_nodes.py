@@ -76,6 +76,8 @@ class _NodesRequest:
         self.begun_ns = begun_ns
         self.is_query = is_query
         """Whether the message is read-only, so that it is safe to send again."""
+        self.skips_unreachable = not is_query
+        """Whether a node to which it cannot be sent is left out at once, and not only when its lease has ended."""
         self.responses: dict[NodeId, object] = {}
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
@@ -205,14 +207,23 @@ class SubscriberNodes:
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
     def query(
-        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
+        self,
+        rpc: Rpc[RequestT, ResponseT],
+        message: RequestT,
+        user: int,
+        size: int,
+        done: OnResponse[list[ResponseT]],
+        *,
+        skips_unreachable: bool = False,
     ) -> None:
         """Sends the read-only `message` to all nodes with subscribers. `done` gets their responses, or `Unavailable`.
         The message waits until `user` has room on a link for its `size` bytes.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._start(_NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=True))
+        request = _NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=True)
+        request.skips_unreachable = skips_unreachable
+        self._start(request)
 
     def send_once(
         self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
@@ -271,7 +282,9 @@ class SubscriberNodes:
         self._release(request, node)
         if not isinstance(outcome, RaftCacheError):
             request.responses[node] = outcome
-        elif request.is_query or not outcome.definite:
+        elif not (request.skips_unreachable and outcome.definite) or (
+            request.is_query and isinstance(outcome, Overloaded)
+        ):
             return
         elif isinstance(outcome, Overloaded) and node in request.missing:
             request.error = OutcomeUnknown(f"the subscribers on node {node} have missed the message: {outcome.message}")

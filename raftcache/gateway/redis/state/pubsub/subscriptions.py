@@ -216,9 +216,11 @@ class PubSub:
 
     def count_receivers(self, user: int, kind: bytes, channel: bytes, done: Callable[[object], None]) -> None:
         """Calls `done` with the number of receivers that a message would have, or with `Unavailable`. It may also raise
-        that.
+        that. As for a message, a node that cannot be reached is left out.
         """
-        self.nodes.query(COUNT_RECEIVERS, (kind, channel), user, len(channel), partial(_add_up, done))
+        self.nodes.query(
+            COUNT_RECEIVERS, (kind, channel), user, len(channel), partial(_add_up, done), skips_unreachable=True
+        )
 
     def _on_count(self, from_node: NodeId, request: tuple[bytes, bytes], done: OnResponse[int]) -> None:
         self._env.pacer.run(self._count_receivers(request[0], request[1]), cast("Callable[[object], None]", done))

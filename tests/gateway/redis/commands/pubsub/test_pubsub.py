@@ -349,3 +349,17 @@ def test_a_transaction_may_subscribe() -> None:
     replies = wire.pipeline("MULTI", "INCR n", "SUBSCRIBE a", "PSUBSCRIBE b", "PUNSUBSCRIBE", "PUBLISH a m", "EXEC")
     assert [1, [b"subscribe", b"a", 1], [b"psubscribe", b"b", 2], [b"punsubscribe", b"b", 1], 1] == replies[-1]
     assert [[b"a", b"m"]] == rest(wire)
+
+
+@pytest.mark.slow
+def test_a_script_does_not_wait_for_the_lease_of_a_dead_subscriber() -> None:
+    """Its slot would stand still for seconds. The message cannot reach that node either."""
+    servers = RedisServers()
+    leader = servers.nodes.lead()
+    dead = next(node for node in servers.nodes if node is not leader)
+    servers.connect(dead).call("SUBSCRIBE c")
+    wire, counting = servers.connect(leader), script("return redis.call('publish', 'c', 'm')")
+    assert 1 == wire.call(counting)
+    dead.crash()
+    begun_ns = leader.clock.monotonic_ns()
+    assert (0, True) == (wire.call(counting), leader.clock.monotonic_ns() - begun_ns < GRANT_NS // 10)
