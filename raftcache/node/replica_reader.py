@@ -71,9 +71,17 @@ class ReplicaReader:
     `wait_for_pages` is set.
     """
 
-    def __init__(self, engine: Engine, shard: ShardId, now_ns: int, read_index: ReadIndex | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        shard: ShardId,
+        now_ns: int,
+        read_index: ReadIndex | None = None,
+        namespaces_epoch: int = ANY_EPOCH,
+    ) -> None:
         """Raises `Unavailable` unless the replica has applied `read_index`, and knows the time if keys expire. Without
         `read_index` it must lead and have synchronized its shard time, and has then applied all entries of earlier terms.
+        It refuses to read a namespace that is renamed after `namespaces_epoch`, or after the epoch of `read_index`.
         """
         replica = engine.local(shard)
         machine = None if replica is None else replica.machine
@@ -81,7 +89,7 @@ class ReplicaReader:
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
         self.read_index = read_index
         self.allows_stale = read_index is not None and read_index.allows_stale
-        self._namespaces_epoch = ANY_EPOCH if read_index is None else read_index.namespaces_epoch
+        self._namespaces_epoch = namespaces_epoch if read_index is None else read_index.namespaces_epoch
         shard_time_ms = replica.clock.now_ms(now_ns)
         if read_index is not None:
             knows_time = replica.is_clock_synced or self.allows_stale

@@ -273,7 +273,7 @@ it yet. The request is `(epoch, whether only leaders count)`.
 
 HISTORY_PAGE: Final = Format(
     "a page of changes",
-    list[tuple[ChangeKind, U32, bytes, Unsigned[Revision], bytes | None, bytes | None, bytes | None]],
+    list[tuple[ChangeKind, U32, bytes, Unsigned[Revision], bytes | None, bytes | None, bytes | None, str]],
 )
 """The format of a page of watch history: one tuple of fields for each `Change`. An encoded page is sent in pieces."""
 

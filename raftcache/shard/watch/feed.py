@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftcache.clock import Clock
-from raftcache.errors import Compacted, RaftCacheError
+from raftcache.errors import Compacted, NamespaceNotFound, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
 from raftcache.shard.watch.history_fetch import HistoryFetcher
@@ -95,7 +95,7 @@ class ShardFeed:
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
         """Delivers changes until there are no more, and yields the cost of each step. It calls `end` for watchers whose
-        changes are no longer kept, or cannot be fetched.
+        changes are no longer kept, cannot be fetched, or were made under another name of their namespace.
         """
         while True:
             while self.joining:
@@ -111,7 +111,7 @@ class ShardFeed:
             for after, page in found.items():
                 if isinstance(page, HistoryPage):
                     for part in page.parts():
-                        yield from self._deliver(part)
+                        yield from self._deliver(part, end)
                 elif after in self._groups:
                     for cursor in self._groups[after].cursors():
                         if not cursor.is_replaced:
@@ -153,7 +153,7 @@ class ShardFeed:
         self._fetches[after] = None
         self._fetcher.fetch(self.shard, self.ranges, after, done)
 
-    def _deliver(self, page: HistoryPage) -> Iterator[int]:
+    def _deliver(self, page: HistoryPage, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
         """Sends `page` to the groups that need it next, and advances them to its end. Yields the cost of each step."""
         for revision in [revision for revision in self._groups if page.after <= revision < page.through]:
             group = self._groups.pop(revision)
@@ -165,9 +165,14 @@ class ShardFeed:
                     yield len(changes)
                     # Each watcher gets a copy of the events. A KiB costs about as much as looking at a change.
                     cost = WATCHER_COST + (sum([change_bytes(change) for change in events.changes]) >> 10)
+                    names = {change.namespace_name for change in events.changes}
                     for cursor in list(filter_group.cursors) if events.changes else []:
                         if cursor.group is group:
-                            self._send_events(cursor, cursor.after_start(events), page.through)
+                            watcher, own = cursor.watcher, cursor.after_start(events)
+                            if names == {watcher.namespace_name} or not watcher.is_renamed_in(own):
+                                self._send_events(cursor, own, page.through)
+                            else:
+                                end(watcher, NamespaceNotFound("the namespace was renamed, swapped or replaced"))
                             yield cost
             group.revision = page.through
             self._merge(group)

@@ -116,8 +116,11 @@ class WatchHistory:
             self._chunks, self._large_bytes_by_chunk = [], []
             self._floor = self._revision = changes.revisions[-1]
             return -dropped
-        if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES:
+        # A namespace is suspended in an earlier entry than it is renamed, so no step writes to it under two names.
+        names = self.machine.namespaces.names
+        if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES or self._chunks[-1].names is not names:
             self._chunks.append(ChangeList())
+            self._chunks[-1].names = names
             self._large_bytes_by_chunk.append(0)
         self._chunks[-1].extend(changes)
         self._revision = changes.revisions[-1]

@@ -265,7 +265,7 @@ def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
 
 def _encode(changes: list[Change]) -> bytes:
     return HISTORY_PAGE.encode(
-        [(of.kind, of.namespace, of.key, of.revision, of.old, of.new, of.note) for of in changes]
+        [(of.kind, of.namespace, of.key, of.revision, of.old, of.new, of.note, of.namespace_name) for of in changes]
     )
 
 

@@ -126,6 +126,12 @@ class Watcher:
         self.progress_due_ns = 0
         self.ended = False
 
+    def is_renamed_in(self, events: WatchEvents) -> bool:
+        """Returns whether a change was made under another name of the watched namespace. Rights belong to names."""
+        return not self.selection.all_namespaces and any(
+            change.namespace_name != self.namespace_name for change in events.changes
+        )
+
     def position(self) -> str:
         """Returns the encoded position up to which the sink has got all events, for resuming the watch. It is empty
         until the watch has started.

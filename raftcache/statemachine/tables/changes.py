@@ -71,6 +71,8 @@ class Change:
     """How the change came about, where the records do not show it: `INCREMENTED`, `APPENDED`, `TTL_KEPT`, or an item of
     `OptimisticCommit.notes`. Notes are not part of the state.
     """
+    namespace_name: str = ""
+    """The name that the namespace had after this step, or "" if it was dropped. Only a `WatchHistory` sets it."""
 
     def before(self) -> KeyEntry | None:
         """Returns the key as it was before the change, or None if it was absent."""
@@ -99,6 +101,8 @@ class ChangeList:
         self.olds: list[bytes | None] = []
         self.news: list[bytes | None] = []
         self.notes: list[bytes | None] = []
+        self.names: dict[int, str] = {}
+        """The source of `Change.namespace_name`, by number."""
         self.data_bytes = 0
         """The total bytes of the keys, records and notes in this list."""
         self.lacks_records = False
@@ -151,6 +155,7 @@ class ChangeList:
             self.olds[at],
             self.news[at],
             self.notes[at],
+            self.names.get(self.namespaces[at], ""),
         )
 
     def __iter__(self) -> Iterator[Change]:

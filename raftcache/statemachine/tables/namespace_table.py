@@ -91,6 +91,8 @@ class NamespaceTable:
         """The lowest epoch that a request may have, by namespace number. It is the epoch of the namespace's last
         rename, or 0. Suspended namespaces are left out.
         """
+        self.names: dict[int, str] = {}
+        """The name of each namespace, by number. It is replaced by another object when a name changes."""
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
@@ -101,7 +103,8 @@ class NamespaceTable:
         """Replaces the shard's namespaces and quota shares. Namespaces that remain keep their statistics."""
         # A flush gives a name a new number, and its writes may still be retried.
         until_ms = {of.namespace.name: self.stats[number].retryable_until_ms for number, of in self.shares.items()}
-        self.allocation = allocation
+        names = {of.namespace.number: of.namespace.name for of in allocation.shares}
+        self.allocation, self.names = allocation, self.names if names == self.names else names
         self.shares = {share.namespace.number: share for share in allocation.shares}
         self.stats = {
             number: self.stats.get(number) or NamespaceStats(retryable_until_ms=until_ms.get(share.namespace.name, 0))

@@ -156,6 +156,10 @@ class CallBatch:
                 view.awaited_keys = batch.busy_keys
                 raise KeysBusy("the script has read a key that an earlier commit is changing")
 
+    def namespaces_epoch(self) -> int:
+        """Returns the oldest namespace epoch of the batch's calls."""
+        return min([run.call.namespaces_epoch for run in self.calls()])
+
     def may_hand_off(self, view: BatchView) -> bool:
         """Returns whether the attempts of blocked clients may join this run of the batch."""
         is_ordinary = self.holds_slot and self.latch is None and view.reader.wait_for_pages is None

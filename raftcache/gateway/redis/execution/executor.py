@@ -304,7 +304,7 @@ class CallExecutor:
         self._schedule()
 
     def _request(self, batch: CallBatch, operation: Operation) -> None:
-        """Queues the batch's commit or read, with the oldest namespace epoch of its calls."""
+        """Queues the batch's commit or read."""
         request = Request(batch, operation, batch.slot, self._next_deadline_ns(), batch.shard)
         request.stall_timeout_ns = self._timeout_ns
         if isinstance(operation, CommitPart):
@@ -312,8 +312,7 @@ class CallExecutor:
         else:
             request.latch = batch.latch
         request.local_only = operation.writes() or batch.read_index is None
-        for run in batch.calls():
-            request.namespaces_epoch = min(request.namespaces_epoch, run.call.namespaces_epoch)
+        request.namespaces_epoch = batch.namespaces_epoch()
         batch.is_committing = operation.writes()
         self._requests.append(request)
 
@@ -361,8 +360,12 @@ class CallExecutor:
             self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
             return
         if view is None:
-            now_ns = self._gateway.clock.monotonic_ns()
-            reader = ReplicaReader(self._node.require_engine(), batch.shard, now_ns + batch.ahead_ns, batch.read_index)
+            engine, now_ns, epoch = (
+                self._node.require_engine(),
+                self._gateway.clock.monotonic_ns(),
+                batch.namespaces_epoch(),
+            )
+            reader = ReplicaReader(engine, batch.shard, now_ns + batch.ahead_ns, batch.read_index, epoch)
             view = batch.begin(reader, now_ns)
         while batch.unfinished or (batch.woken_keys and batch.operations is None and self._take_woken(batch, view)):
             run = batch.unfinished[0]

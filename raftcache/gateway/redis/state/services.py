@@ -24,7 +24,7 @@ class RedisServices:
         self.databases: Databases = Databases(catalog, env.settings)
         self.topology: RedisTopology = RedisTopology(env, self.databases)
         self.pubsub: PubSub = PubSub(env, self.connected)
-        self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.databases, self.connected)
+        self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.connected)
         self.monitors: Monitors = Monitors(env)
         self.function_commands: dict[int, dict[object, Callable[[], None]]] = {}
         """Each user's FUNCTION commands, with the functions that start them. Only the first of a user runs."""

@@ -2,19 +2,22 @@
 
 import random
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
-from raftcache.errors import OutcomeUnknown
+from raftcache.errors import NamespaceNotFound, OutcomeUnknown
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE
+from raftcache.shard.watch.watcher import WatchFilter
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
-from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SlowScripts, Wire, script
 from tests.framework.nodes.cluster import administer
 
 
@@ -331,3 +334,53 @@ def test_each_acknowledged_swap_counts_once(seed: int) -> None:
             assert (len(replies) == 2) == (before == value)
         else:
             assert [b"OK"] == [reply for reply in replies if not str(reply).startswith("UNCERTAIN")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "source"),
+    [("EVAL_RO", "return redis.call('get', 'k')"), ("EVAL", "redis.call('object', redis.call('get', 'k'))")],
+)
+def test_a_script_that_outlasts_a_swap_reads_nothing_of_the_other_database(command: str, source: str) -> None:
+    """Neither its reply nor its refusal is followed by a commit, which would notice the swap."""
+    servers = RedisServers()
+    zero, one = two_databases(servers)
+    servers.forward_all_reads()
+    slow = SlowScripts(servers)
+    zero.send(script(source, "k", command=command))
+    servers.until(lambda: bool(slow.runs))
+    assert [b"OK", b"OK"] == one.pipeline("SWAPDB 0 1", "SET k secret")
+    slow.finish()
+    zero.replies(1)
+    assert (True, False) == (b"one" in zero.received, b"secret" in zero.received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_replica", [True, False])
+def test_late_keyspace_events_name_the_database_of_their_time(has_replica: bool) -> None:
+    """The subscriber's node gets them only after a swap and a flush."""
+    servers = RedisServers(3 if has_replica else 4)
+    _, one = two_databases(servers)
+    node = next(each for each in servers.nodes if (1 in each.engine.replicas) == has_replica and not each.leads())
+    subscriber, notifier = servers.connect(node), servers.by_node[node].services.notifier
+    subscriber.pipeline("CONFIG SET notify-keyspace-events K$", "PSUBSCRIBE *")
+    notifier._queued_bytes += QUEUED_BYTES_MAX
+    one.pipeline("SET swapped 1", "SWAPDB 0 1", "SET flushed 1", "FLUSHDB")
+    notifier._on_delivered(QUEUED_BYTES_MAX, None)
+    assert [b"__keyspace@1__:swapped", b"__keyspace@1__:flushed"] == [each[2] for each in subscriber.replies(2)]
+
+
+@pytest.mark.slow
+def test_a_watcher_ends_before_the_first_change_of_the_other_database() -> None:
+    """The change comes before the periodic check of the namespaces' names."""
+    servers = RedisServers()
+    zero, one = two_databases(servers)
+    sink = Mock(
+        accepts_events=lambda: True, **{f"{name}.return_value": None for name in ("created", "changed", "ended")}
+    )
+    number = zero.connection.client.services.databases.number_of("redis-0")
+    servers.nodes.lead().engine.watches.open(WatchFilter(b"", None, number), sink)
+    servers.until(lambda: sink.created.called)
+    one.pipeline("SWAPDB 0 1", "SET k secret")
+    servers.until(lambda: sink.ended.called)
+    assert (False, NamespaceNotFound) == (sink.changed.called, type(sink.ended.call_args.args[0]))

@@ -22,7 +22,7 @@ from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.keyspace_events import EVENT_CLASSES, events_in, note_of
 from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub, may_match_events
 from raftcache.ids import NodeId
@@ -30,7 +30,6 @@ from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.shares import NO_OWNER
-from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.changes import ChangeKind
 
 CHECK_SECONDS: Final = 0.1
@@ -42,6 +41,7 @@ CHANGE_BYTES: Final = 192
 """The memory of a queued change, without its key and its note."""
 
 _ALL_CHANGES: Final = WatchFilter(b"", None, kinds=tuple(ChangeKind), all_namespaces=True)
+_DATABASES: Final[dict[str, int]] = {name: number for number, name in enumerate(DATABASE_NAMESPACES)}
 _Changes = list[tuple[bytes, bytes, bool]]
 """The key and note of each change of one revision in one database, and whether the key was absent."""
 
@@ -49,13 +49,12 @@ _Changes = list[tuple[bytes, bytes, bool]]
 class KeyspaceNotifier:
     """Publishes keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node."""
 
-    def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
+    def __init__(self, env: RedisEnv, pubsub: PubSub, connected: dict[int, ClientState]) -> None:
         self.setting = 0
         """The value of `ClusterSettings.keyspace_events` in `_setting_epoch`."""
         self._setting_epoch = -1
         self._env = env
         self._pubsub = pubsub
-        self._databases = databases
         self._connected = connected
         self._queued_bytes = 0
         self._active = False
@@ -64,10 +63,6 @@ class KeyspaceNotifier:
         """The open watcher and the service that runs it, or None."""
         self._position = ""
         """The watch position up to which all changes are queued for delivery, or "" until a watcher is established."""
-        self._ahead_of_metadata = False
-        """Whether the watcher has reported a change in a namespace that this node's cluster metadata lacks so far. The
-        watcher is then reopened at `_position`, so that it reports the change again.
-        """
         self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
         """The deadlines and callbacks of the subscriptions that wait for the watcher to be established."""
         env.rpc.serve_deferred(ADOPT_EVENT_FLAGS, self._on_flags_changed)
@@ -126,7 +121,7 @@ class KeyspaceNotifier:
         while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("subscribing to keyspace events needs a leader for every shard"))
         self._active = bool(self._waiting or (self.setting and self._pubsub.keyspace_subscriptions))
-        if self._watcher is not None and (self._ahead_of_metadata or not self._active):
+        if self._watcher is not None and not self._active:
             self._watcher[0].end(self._watcher[1])
         if not self._active:
             self._position = ""
@@ -147,7 +142,7 @@ class KeyspaceNotifier:
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def accepts_events(self) -> bool:
-        return not self._ahead_of_metadata and self._queued_bytes < QUEUED_BYTES_MAX
+        return self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
         """Called once the watcher has started, at `position`. Confirms the subscriptions that were waiting for it."""
@@ -157,20 +152,11 @@ class KeyspaceNotifier:
 
     def changed(self, events: WatchEvents, position: str) -> None:
         """Queues the keyspace events of the changes in Redis databases."""
-        try:
-            unheard_of = self._databases.catalog.cached().next_number
-        except Unavailable:
-            # This node was removed from the cluster. `_maintain_watcher` disconnects the subscribers.
-            unheard_of = 0
-        if self._ahead_of_metadata or any(serial_of(change.namespace) >= unheard_of for change in events.changes):
-            self._ahead_of_metadata = True
-            return
         self._position = position
-        databases = {namespace.number: number for number, namespace in self._databases.existing().items()}
         found: dict[tuple[int, int], _Changes] = {}
         size = 0
         for change in events.changes:
-            database = databases.get(change.namespace)
+            database = _DATABASES.get(change.namespace_name)
             if database is not None and (note := note_of(change)):
                 found.setdefault((change.revision, database), []).append((change.key, note, change.old is None))
                 size += CHANGE_BYTES + len(change.key) + len(note)
@@ -200,15 +186,14 @@ class KeyspaceNotifier:
             self._watcher[0].resume(self._watcher[1])
 
     def progressed(self, position: str) -> None:
-        if not self._ahead_of_metadata:
-            self._position = position or self._position
+        self._position = position or self._position
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
         """Handles the end of the watcher, which is later reopened at `position`. If `error` is not retryable, it
         disconnects the subscribers.
         """
         self.progressed(position)
-        self._watcher, self._ahead_of_metadata = None, False
+        self._watcher = None
         if error is not None and not error.retryable:
             self._disconnect_subscribers(error)
 
