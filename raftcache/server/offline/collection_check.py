@@ -61,7 +61,7 @@ def _pages_of(table: KeyTable, entry: KeyEntry, prefix: bytes) -> set[int] | Non
     Returns None if a page is missing, or if its item count or size differs from what its parent branch records.
     """
     numbers: set[int] = set()
-    nodes: list[TreeNode] = [node_of(*top) for top in fields_of_root(entry.root)[3:]]
+    nodes: list[TreeNode] = [node_of(top[0], top[1]) for top in fields_of_root(entry.root)[3:]]
     while nodes:
         node = nodes.pop()
         if not isinstance(node, Branch):

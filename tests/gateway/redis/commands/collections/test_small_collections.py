@@ -6,6 +6,7 @@ import struct
 
 import pytest
 
+from raftcache.server.offline.collection_check import check_collections
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
@@ -92,3 +93,10 @@ def test_encodings_are_those_of_redis(redis: socket.socket) -> None:
     both = Comparison(redis)
     for write in ENCODINGS:
         both.check("DEL k", write, "OBJECT ENCODING k")
+
+
+def test_the_offline_check_accepts_a_small_hash_with_pages() -> None:
+    """Its root also holds the order of insertion."""
+    servers = RedisServers(1)
+    servers.connect(servers.nodes[1]).call("HSET h " + " ".join(f"field{number} {'v' * 50}" for number in range(60)))
+    assert [] == check_collections(servers.nodes[1].replica().machine.table)
