@@ -41,6 +41,13 @@ class ReplyBuilder:
         check_reply_bytes(self._data.tell(), self._view.limits.batch_reply_bytes_max)
         self._view.meter.pace(len(data) + ELEMENT_WORK_BYTES * len(elements))
 
+    def has_room(self, strings: list[bytes], sharers: int = 1) -> bool:
+        """Returns whether a command that may stop early should add `strings`. The first element always has room. So many
+        `sharers` of one reply get half its limit together, which a session can still keep for a retry.
+        """
+        size: int = self._data.tell() + sum(map(len, strings))
+        return not self.count or 2 * sharers * size <= self._view.limits.batch_reply_bytes_max
+
     def add_pairs(self, firsts: list[Any], seconds: list[Any]) -> None:
         """Appends pairs, such as members with their scores. They are nested in a RESP3 array, and otherwise flattened."""
         if self._view.protocol == 3 and self._kind == ARRAY:

@@ -2,11 +2,12 @@
 
 import re
 import socket
+from dataclasses import replace
 
 import pytest
 
 from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparison, check_pages_of
-from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers, Wire
 
 # K: a key; G: a group; W: a consumer; I: an id; B: a bound; C: a count; M: a least idle time; O: options of XCLAIM.
 FORMS = [
@@ -155,3 +156,17 @@ def test_a_name_has_a_limit() -> None:
     assert "may have 65536 bytes" in wire.call(f"XREADGROUP GROUP g {'c' * 65537} STREAMS s >")
     assert "may have 65536 bytes" in wire.call(f"XGROUP CREATE t {'g' * 65537} 0 MKSTREAM")
     assert [[], 0] == wire.pipeline("XINFO CONSUMERS s g", "EXISTS t")
+
+
+def test_a_backlog_beyond_the_reply_limit_comes_in_several_replies() -> None:
+    """New, pending and claimed entries all do, so no consumer is refused for good. A large entry comes alone."""
+    servers = RedisServers(1, kind="pinned", limits=replace(LIMITS, batch_reply_bytes_max=10_000))
+    wire = servers.connect(servers.nodes[1])
+    wire.call("XGROUP CREATE s g 0 MKSTREAM")
+    for size in [2000, 2000, 2000, 8000, 2000]:
+        wire.call([b"XADD", b"s", b"1-*", b"f", bytes(size)])
+    new = [wire.call("XREADGROUP GROUP g c STREAMS s >")[0][1] for _ in range(4)]
+    assert [[b"1-0", b"1-1"], [b"1-2"], [b"1-3"], [b"1-4"]] == [[entry[0] for entry in each] for each in new]
+    assert new[0] == wire.call("XREADGROUP GROUP g c COUNT 5 STREAMS s 0")[0][1]
+    assert [b"1-2", new[0], []] == wire.call("XAUTOCLAIM s g d 0 0")
+    assert [[b"c", b"3"], [b"d", b"2"]] == wire.call("XPENDING s g")[3]

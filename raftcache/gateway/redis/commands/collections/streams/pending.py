@@ -23,7 +23,7 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, STRING, STRINGS, ArgumentReader, parse_integer
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, text
 from raftcache.statemachine.collections.consumer_groups import ConsumerGroup, PendingEntry, find_group
-from raftcache.statemachine.collections.stream import STREAM_ID_BYTES, ZERO_ID, format_id
+from raftcache.statemachine.collections.stream import STREAM_ID_BYTES, ZERO_ID, StreamEntry, format_id
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 SCANNED_PER_CLAIM: Final = 10
@@ -98,11 +98,10 @@ class _Claim:
         self.claimed = ReplyBuilder(view)
         self._view = view
 
-    def maybe_take(self, member: GroupMember, pending: PendingEntry) -> bool:
-        """Gives `pending` to the consumer if it is idle or has no consumer. If the stream no longer has the entry, it
-        removes `pending` instead, and returns False.
+    def maybe_take(self, member: GroupMember, pending: PendingEntry, entry: StreamEntry | None) -> None:
+        """Gives `pending` to the consumer if it is idle or has no consumer. If the stream no longer has its `entry`, it
+        removes `pending` instead.
         """
-        entry = member.stream.entry(pending.id)
         if entry is None:
             member.has_changed_group |= member.group.remove_pending(pending.id)
         elif not pending.consumer or _is_idle(pending, self.idle_ms_min, member.now_ms):
@@ -112,7 +111,6 @@ class _Claim:
             member.group.set_pending(PendingEntry(pending.id, member.consumer.number, self.delivered_ms, count))
             member.has_changed_group, member.consumer.active_ms = True, member.now_ms
             self.claimed.add([format_id(pending.id) if self.returns_ids else entry_reply(self._view, entry)])
-        return entry is not None
 
 
 def _xclaim(view: SlotView, key: bytes, name: bytes, consumer: bytes, idle: bytes, options: ArgumentReader) -> object:
@@ -131,7 +129,7 @@ def _xclaim(view: SlotView, key: bytes, name: bytes, consumer: bytes, idle: byte
         stream.collection.pager.source.preload(lambda each: (group.pending(each), stream.entry(each)), ids, at)
         pending = group.pending(entry_id)
         if pending is not None or is_forced:
-            claim.maybe_take(member, pending or PendingEntry(entry_id, b"", 0, 1))
+            claim.maybe_take(member, pending or PendingEntry(entry_id, b"", 0, 1), stream.entry(entry_id))
     member.finish()
     return claim.claimed.finish()
 
@@ -176,10 +174,13 @@ def _xautoclaim(view: SlotView, key: bytes, name: bytes, consumer: bytes, option
     member = GroupMember(view, key, stream, require_group(stream, key, name, NO_KEY_OR_GROUP), consumer)
     deleted, cursor = ReplyBuilder(view), ZERO_ID
     for scanned, pending in enumerate(member.group.pending_entries(None, first)):
-        if claim.claimed.count + deleted.count == count or scanned == SCANNED_PER_CLAIM * count:
+        entry = stream.entry(pending.id)
+        has_room = claim.claimed.has_room([] if entry is None or claim.returns_ids else entry[1])
+        if claim.claimed.count + deleted.count == count or scanned == SCANNED_PER_CLAIM * count or not has_room:
             cursor = pending.id
             break
-        if not claim.maybe_take(member, pending):
+        claim.maybe_take(member, pending, entry)
+        if entry is None:
             deleted.add([format_id(pending.id)])
     member.finish()
     return [format_id(cursor), claim.claimed.finish(), deleted.finish()]

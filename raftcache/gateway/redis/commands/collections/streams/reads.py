@@ -1,5 +1,9 @@
-"""XREAD and XREADGROUP, which read the entries that follow an id, and may wait for them."""
+"""XREAD and XREADGROUP, which read the entries that follow an id, and may wait for them.
 
+XREADGROUP returns fewer entries than were asked for if its reply gets too large. A refusal would stop the group for good.
+"""
+
+from itertools import chain
 from typing import Final
 
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, MAP, ReplyBuilder
@@ -88,7 +92,7 @@ def _xreadgroup(view: SlotView, options: ReadOptions) -> object:
         stream = stream_at(view, key, counted=True)
         member = GroupMember(view, key, stream, require_group(stream, key, options.group, _NO_GROUP), options.consumer)
         if after[at] != MAX_ID:
-            reply.add_stream(key, _deliver_again(view, member, shifted_id(after[at], 1), options.count))
+            reply.add_stream(key, _deliver_again(view, member, shifted_id(after[at], 1), options))
         elif (lo := stream.count_up_to(member.group.last_id)) < stream.length():
             reply.add_stream(key, _deliver(view, member, lo, min(stream.length(), lo + options.count), options))
         member.finish()
@@ -96,15 +100,16 @@ def _xreadgroup(view: SlotView, options: ReadOptions) -> object:
 
 
 def _deliver(view: SlotView, member: GroupMember, lo: int, hi: int, options: ReadOptions) -> EncodedReply:
-    """Returns the entries at the positions `[lo, hi)`, which are new to the group, and makes them pending."""
+    """Returns the first entries at the positions `[lo, hi)`, which are new to the group, and makes them pending."""
     reply, stream, group = ReplyBuilder(view), member.stream, member.group
-    for entries in stream.chunks(lo, hi):
-        reply.add([entry_reply(view, entry) for entry in entries])
-        for entry_id, _ in entries:
-            group.entries_read = _count_read(stream, group.entries_read, group.last_id, entry_id)
-            group.last_id = entry_id
-            if options.needs_ack:
-                group.set_pending(PendingEntry(entry_id, member.consumer.number, member.now_ms, 1))
+    for entry_id, fields in chain.from_iterable(stream.chunks(lo, hi)):
+        if not reply.has_room(fields, len(options.keys)):
+            break
+        reply.add([entry_reply(view, (entry_id, fields))])
+        group.entries_read = _count_read(stream, group.entries_read, group.last_id, entry_id)
+        group.last_id = entry_id
+        if options.needs_ack:
+            group.set_pending(PendingEntry(entry_id, member.consumer.number, member.now_ms, 1))
     member.has_changed_group = True
     if options.needs_ack:
         member.consumer.active_ms = member.now_ms
@@ -118,17 +123,19 @@ def _count_read(stream: EntryStream, entries_read: int, last_id: bytes, next_id:
     return stream.added_up_to(next_id)
 
 
-def _deliver_again(view: SlotView, member: GroupMember, first: bytes, count: int) -> EncodedReply:
-    """Returns up to `count` of the consumer's pending entries from the id `first` on, a deleted one without fields."""
+def _deliver_again(view: SlotView, member: GroupMember, first: bytes, options: ReadOptions) -> EncodedReply:
+    """Returns up to COUNT of the consumer's pending entries from the id `first` on, a deleted one without fields."""
     reply = ReplyBuilder(view)
     for pending in member.group.pending_entries(member.consumer, first):
         entry = member.stream.entry(pending.id)
+        if not reply.has_room([] if entry is None else entry[1], len(options.keys)):
+            break
         reply.add([[format_id(pending.id), NULL_ARRAY] if entry is None else entry_reply(view, entry)])
         if entry is not None:
             pending.delivered_ms, pending.delivery_count = member.now_ms, min(pending.delivery_count + 1, INTEGER_MAX)
             member.group.set_pending(pending)
             member.has_changed_group = True
-        if reply.count == count:
+        if reply.count == options.count:
             break
     return reply.finish()
 
