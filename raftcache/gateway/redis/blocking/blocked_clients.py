@@ -28,7 +28,7 @@ from raftcache.errors import (
     StorageFull,
     Unavailable,
 )
-from raftcache.gateway.redis.blocking.feed import WaiterFeed
+from raftcache.gateway.redis.blocking.feed import WaiterFeed, WokenWaiters
 from raftcache.gateway.redis.blocking.messages import TICK_NS, WOKEN_ATTEMPTS_MAX, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
@@ -46,6 +46,8 @@ FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
 """How long a blocking command waits for a leader to answer its first attempt, even if its own timeout is shorter.
 Otherwise it could time out with nil although its key has an element.
 """
+NAMESPACE_ATTEMPTS_MIN: Final = 8
+"""Each namespace may have this many attempts beyond `WOKEN_ATTEMPTS_MAX`, which others may use up behind a slow script."""
 WAITED_KEY_BYTES: Final = 512
 """The memory that is counted against a blocked client for each key for which it waits. Most of that memory is on the
 shard's leader.
@@ -125,8 +127,8 @@ class _BlockedCommand(BlockingCommand):
         """The id by which the shard's leader knows this blocked client, or 0 before the client has had to wait."""
         self.feed: WaiterFeed | None = None
         """The feed to which the client was last added, or None."""
-        self.counted_in: WaiterFeed | None = None
-        """The feed that counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
+        self.counted_in: WokenWaiters | None = None
+        """What counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
         self.started_ns = owner.env.gateway.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
         """The monotonic time of the timeout, or 0 if there is none."""
@@ -208,11 +210,11 @@ class _BlockedCommand(BlockingCommand):
 
     def _take_attempt(self) -> _BlockedAttempt:
         """Returns and forgets the attempt in flight, and stops counting it against `WOKEN_ATTEMPTS_MAX`."""
-        attempt, feed = self.attempt, self.counted_in
+        attempt, woken = self.attempt, self.counted_in
         assert attempt is not None, "no attempt is in flight"
         self.attempt = self.counted_in = None
-        if feed is not None:
-            feed.attempts -= 1
+        if woken is not None:
+            woken.attempts -= 1
         return attempt
 
     def _finish_or_wait(self) -> bool:
@@ -365,11 +367,19 @@ class BlockedClients:
             return
         for feed in list(self._feeds.values()):
             feed.flush()
-            while feed.woken and feed.attempts < WOKEN_ATTEMPTS_MAX:
-                blocked = self._waiting.get(feed.woken.popleft())
+            if feed.woken:
+                self._send_attempts(feed)
+
+    def _send_attempts(self, feed: WaiterFeed) -> None:
+        total = sum([each.attempts for each in feed.woken.values()])
+        for namespace, woken in list(feed.woken.items()):
+            while woken.ids and (total < WOKEN_ATTEMPTS_MAX or woken.attempts < NAMESPACE_ATTEMPTS_MIN):
+                blocked = self._waiting.get(woken.ids.popleft())
                 if blocked is not None and blocked.feed is feed and blocked.attempt is None:
                     blocked.try_again()
-                    _count_attempt(blocked, feed)
+                    total += _count_attempt(blocked, woken)
+            if not (woken.ids or woken.attempts):
+                del feed.woken[namespace]
 
     # --- Called by the commands ---------------------------------------------------------------------------------------
 
@@ -452,8 +462,10 @@ class BlockedClients:
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))
 
 
-def _count_attempt(blocked: _BlockedCommand, feed: WaiterFeed) -> None:
-    """Counts the request that `blocked` has in flight, if any, against the limit `WOKEN_ATTEMPTS_MAX` of `feed`."""
-    if blocked.attempt is not None:
-        blocked.counted_in = feed
-        feed.attempts += 1
+def _count_attempt(blocked: _BlockedCommand, woken: WokenWaiters) -> int:
+    """Counts the request that `blocked` has in flight in `woken`. Returns 1, or 0 if there is none."""
+    if blocked.attempt is None:
+        return 0
+    blocked.counted_in = woken
+    woken.attempts += 1
+    return 1

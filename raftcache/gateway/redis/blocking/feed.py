@@ -28,6 +28,16 @@ the leader processes an update without a pause.
 """
 
 
+class WokenWaiters:
+    """The waiters of one namespace that the leader has woken."""
+
+    def __init__(self) -> None:
+        self.ids: deque[int] = deque()
+        """Oldest first. `BlockedClients` takes them from here, and must later `add` or `remove` each."""
+        self.attempts = 0
+        """The number of those that are retrying their command right now, which `BlockedClients` updates and limits."""
+
+
 class WaiterFeed:
     """Tells a shard's leader which of this node's blocked clients (*waiters*) wait for keys of that shard.
 
@@ -37,14 +47,8 @@ class WaiterFeed:
 
     def __init__(self, env: RedisEnv, shard: ShardId) -> None:
         self.shard = shard
-        self.woken: deque[int] = deque()
-        """The ids of the waiters that the leader has woken, oldest first. `BlockedClients` takes them from here, and
-        must later `add` or `remove` each.
-        """
-        self.attempts = 0
-        """The number of woken clients that are retrying their command right now. `BlockedClients` updates it, and
-        limits it to `WOKEN_ATTEMPTS_MAX`.
-        """
+        self.woken: dict[int, WokenWaiters] = {}
+        """The woken waiters by namespace. `BlockedClients` removes the items that have become idle."""
         self._env = env
         self._waiters: dict[int, tuple[KeyWaiter, int]] = {}
         """The waiters by id, woken or not, each with the monotonic time at which it began to wait."""
@@ -163,5 +167,5 @@ class WaiterFeed:
         for waiter_id in response:
             if waiter_id in self._asleep:
                 self._asleep.remove(waiter_id)
-                self.woken.append(waiter_id)
+                self.woken.setdefault(self._waiters[waiter_id][0].namespace, WokenWaiters()).ids.append(waiter_id)
         self._env.schedule()

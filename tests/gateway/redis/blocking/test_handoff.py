@@ -7,10 +7,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from raftcache.gateway.redis.blocking.messages import WOKEN_ATTEMPTS_MAX
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import SEEDS, Comparison
-from tests.framework.gateway.redis_servers import RedisServers, Wire, packed, script
+from tests.framework.gateway.redis_servers import RedisServers, SlowScripts, Wire, packed, script
 from tests.framework.processes.cluster import wait_until
 
 
@@ -224,3 +225,22 @@ def test_blocked_clients_are_served_as_in_redis(redis: socket.socket, seed: int)
             for theirs in select.select(waiting, [], [], 0)[0]:
                 assert theirs.recv(1 << 16) == waiting.pop(theirs).received, sent
             assert [] == [each.received for each in waiting.values() if each.received], sent
+
+
+@pytest.mark.slow
+def test_clients_behind_a_slow_script_do_not_delay_those_of_another_database() -> None:
+    """Their attempts reach the limit of their node for the shard, and wait at the leader."""
+    servers = RedisServers(kind="pinned")
+    pusher, runner, other_pusher = (servers.connect(servers.nodes.lead()) for _ in range(3))
+    other = servers.connect()
+    for wire in (other, other_pusher):
+        wire.pipeline("SELECT 1", "SET k v")
+        wire.received.clear()
+    for wire in [other, *(servers.connect() for _ in range(WOKEN_ATTEMPTS_MAX))]:
+        block(wire, "BLPOP q 0")
+    SlowScripts(servers)
+    pusher.send("RPUSH q" + " x" * WOKEN_ATTEMPTS_MAX)
+    runner.send(script("return 1", "k"))
+    servers.nodes.run()
+    other_pusher.send("RPUSH q job")
+    assert (1, [b"q", b"job"]) == (at_once(other_pusher), at_once(other))
