@@ -78,7 +78,8 @@ class StreamDecoder:
         added = length
         if self._type != PLAIN:
             _, state.max_deleted_id, added = self._id(), self._id(), reader.length()
-        if not self._length == length <= added < 1 << 63 or split_id(state.last_id) < self._top_id:
+        highest_id = max(self._top_id, split_id(state.max_deleted_id or b"0-0"))
+        if not self._length == length <= added < 1 << 63 or split_id(state.last_id) < highest_id:
             raise RdbError("the counters of a stream contradict its entries")
         state.entries_added, groups = added, dict[bytes, GroupState]()
         for _ in self._records():
@@ -96,13 +97,13 @@ class StreamDecoder:
         for _ in self._records():
             if (entry_id := reader.take(STREAM_ID_BYTES)) <= top_id:
                 raise RdbError("a pending entry is out of order")
-            deliveries.append((top_id := entry_id, reader.integer(8), max(0, _signed(reader.length()))))
+            deliveries.append((top_id := entry_id, self._time(), max(0, _signed(reader.length()))))
         consumers, owners, owned = dict[bytes, ConsumerState](), dict[bytes, bytes](), 0
         for _ in self._records():
-            consumer, seen_ms = reader.string(), reader.integer(8)
+            consumer, seen_ms = reader.string(), self._time()
             if consumer in consumers:
                 raise RdbError("a consumer occurs twice")
-            active_ms = reader.integer(8) if self._type == WITH_ACTIVITY else seen_ms
+            active_ms = self._time() if self._type == WITH_ACTIVITY else seen_ms
             consumers[consumer] = ConsumerState(consumer, seen_ms, active_ms)
             for _ in self._records():
                 owners[reader.take(STREAM_ID_BYTES)], owned = consumer, owned + 1
@@ -119,6 +120,10 @@ class StreamDecoder:
         """Reads a count, and yields so many times."""
         for _ in range(self._reader.length()):
             yield self._reader.charge(GROUP_RECORD_BYTES)
+
+    def _time(self) -> int:
+        """Reads a Unix time. None is below -1, which means never, so that the time since then fits into 63 bits."""
+        return max(-1, self._reader.integer(8))
 
     def _id(self) -> bytes:
         return b"%d-%d" % (self._reader.length(), self._reader.length())

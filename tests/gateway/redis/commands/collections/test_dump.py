@@ -10,7 +10,8 @@ import pytest
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import ShardId
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
-from raftcache.rdb.values import dump_string
+from raftcache.rdb.parts import CollectionPart, ConsumerState, GroupState, StreamMetadata
+from raftcache.rdb.values import dump_collection, dump_string
 from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_data import FAR_MS, PROGRAMS, connect, content, every_type, fill, real_server
 from tests.framework.gateway.redis_servers import RedisServers, Wire, assert_nothing_is_held
@@ -180,3 +181,15 @@ def test_a_hostile_payload_changes_nothing() -> None:
         assert error in call("RESTORE", "k", "0", seal_payload(data, 11), "REPLACE"), name
     assert b"old" == call("GET", "k")
     assert_nothing_is_held(servers)
+
+
+def test_a_restored_stream_has_a_state_that_commands_can_report_and_set() -> None:
+    """An idle time beyond 63 bits would break a client's parser, and XSETID, which import needs, refuses such ids."""
+    wire, group = single_node(), GroupState(b"g", b"0-0", -1, [ConsumerState(b"c", -(2**63), -(2**63))], [])
+
+    def restore(deleted_id: bytes) -> object:
+        part = CollectionPart(b"s", "stream", stream=StreamMetadata(b"5-0", 1, deleted_id, [group]))
+        return wire.call([b"RESTORE", b"s", b"0", dump_collection("stream", [part])])
+
+    assert ["ERR Bad data format", b"OK"] == [restore(b"6-0"), restore(b"5-0")]
+    assert [b"inactive", -1] == wire.call("XINFO CONSUMERS s g")[0][-2:]
