@@ -27,12 +27,15 @@ from raftcache.statemachine.model.limits import check_value
 from raftcache.statemachine.model.results import ValueType
 
 
-def parts_of(key: bytes, collection: Collection, charge: Charge = lambda size: None) -> Iterator[CollectionPart]:
-    """Yields `collection` in parts. It charges the consumer groups of a stream, which are all in its last part."""
+def parts_of(
+    key: bytes, collection: Collection, day_offset_ms: int | None, charge: Charge = lambda size: None
+) -> Iterator[CollectionPart]:
+    """Yields `collection` in parts. It charges the consumer groups of a stream, which are all in its last part.
+    `day_offset_ms` is as for `Hash.ttl`.
+    """
     read_state = partial(_state_of, collection, charge) if collection.value_type is ValueType.STREAM else None
-    return into_parts(
-        key, collection.value_type.name.lower(), elements_of(collection, 0, collection.length()), read_state
-    )
+    elements = elements_of(collection, 0, collection.length(), day_offset_ms=day_offset_ms)
+    return into_parts(key, collection.value_type.name.lower(), elements, read_state)
 
 
 def _state_of(collection: Collection, charge: Charge) -> StreamMetadata:

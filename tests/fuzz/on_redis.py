@@ -93,7 +93,7 @@ def _stored(reader: RdbReader) -> list[CollectionPart]:
         fill_hash(Hash(collection, 0), parts, _LIMITS, 1000)
     else:
         fill(collection, parts, _LIMITS)
-    return list(parts_of(b"k", collection))
+    return list(parts_of(b"k", collection, None))
 
 
 def _content(parts: list[CollectionPart]) -> object:

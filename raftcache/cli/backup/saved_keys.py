@@ -72,7 +72,9 @@ def read_namespace(
         if entry.value_type is ValueType.BITMAP:
             return RestorableKey(entry.key, value_of_root(entry.root, read_page), at_ms, entry.sliding_ms)
         collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
-        return RestorableKey(entry.key, parts_of(entry.key, collection), at_ms, entry.sliding_ms)
+        return RestorableKey(
+            entry.key, parts_of(entry.key, collection, shard.head.day_offset_ms or None), at_ms, entry.sliding_ms
+        )
 
     with TemporaryFile() as file:
         roots, pages, prefixes = _FileBackedDict(file), _FileBackedDict(file), set()

@@ -26,6 +26,8 @@ REMOVED_BYTES_MAX: Final = 256 << 10
 
 _LEFT_MS_MAX: Final = 1 << 60
 """A longer TTL is cut to this, so that all times fit into 63 bits."""
+_CLOCK_ERROR_MS_MAX: Final = 1000
+"""The estimates of the time of day that two leaders have differ by less than this, unless the wall clocks were set."""
 _TIME_BYTES: Final = 8
 _EXPIRY: Final = Struct(">QQ")
 
@@ -97,12 +99,19 @@ class Hash(FieldMap):
 
     # --- TTLs ---------------------------------------------------------------------------------------------------------
 
-    def ttl(self, field: bytes) -> tuple[int, int] | None:
+    def ttl(self, field: bytes, day_offset_ms: int | None = None) -> tuple[int, int] | None:
         """Returns the milliseconds that an existing field has left, and the Unix time in milliseconds that was given
-        as its expiry. Returns None if it has no TTL.
+        as its expiry. Returns None if it has no TTL. With `day_offset_ms`, the Unix time minus the shard time, it
+        corrects the latter result if the wall clocks have been set since.
         """
-        expiry = self._expiry_of(field)
-        return None if expiry is None else (expiry[0] - self._now_ms, expiry[1])
+        expiry, times = self._expiry_of(field), self.collection.field_times
+        if expiry is None or times is None:
+            return None
+        expiry_ms, unix_ms = expiry
+        if day_offset_ms is not None and unix_ms < _LEFT_MS_MAX:
+            actual_ms = times.shard_time_of(expiry_ms) + day_offset_ms
+            unix_ms = unix_ms if abs(actual_ms - unix_ms) <= _CLOCK_ERROR_MS_MAX else actual_ms
+        return expiry_ms - self._now_ms, unix_ms
 
     def expire(self, field: bytes, *, left_ms: int, unix_ms: int) -> None:
         """Makes an existing field expire in `left_ms`, which must be positive. `unix_ms` is that time for `ttl`."""

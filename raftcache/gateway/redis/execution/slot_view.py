@@ -249,6 +249,10 @@ class SlotView:
         """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
         return self._batch.reader.time_of_day_ms()
 
+    def day_offset_ms(self) -> int:
+        """Returns `now_ms` minus the shard time, and raises as that does."""
+        return self.now_ms - self._batch.reader.shard_time_ms
+
     def metadata(self) -> ClusterMetadata:
         """Returns the cluster metadata, which stands still too. Raises: `Unavailable` if the shard or the client's node
         knows a newer list of namespaces.

@@ -30,7 +30,8 @@ def _dump(view: SlotView, key: bytes) -> object:
     if item.value_type is ValueType.HASH:
         view.hash(key).length()  # This makes the expiry of its fields final.
     charge, left = partial(_charge, view.meter, 0), view.meter.read_bytes_left()
-    parts, has_ttls = parts_of(key, item.collection, charge), item.collection.field_times is not None
+    has_ttls = item.collection.field_times is not None
+    parts = parts_of(key, item.collection, view.day_offset_ms() if has_ttls else None, charge)
     payload = dump_collection(item.value_type.name.lower(), parts, charge, has_ttls=has_ttls)
     view.meter.release_read(min(len(payload), left - view.meter.read_bytes_left()))
     return payload

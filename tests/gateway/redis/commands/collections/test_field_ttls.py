@@ -363,3 +363,17 @@ def test_ttls_outlast_a_split() -> None:
     assert 0 <= left_ms - (end_ms - clock.monotonic_ns() // 10**6) <= 500
     servers.until(lambda: wire.call("MEMORY USAGE h") < 400)
     assert clock.monotonic_ns() // 10**6 >= end_ms
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jump_ms", [86_400_000, -86_400_000])
+def test_a_copied_field_keeps_its_ttl_after_the_wall_clocks_were_set(jump_ms: int) -> None:
+    """Its Unix time of expiry moves as that of a key does. DUMP, export and conversion all copy that time."""
+    servers, wire = alone()
+    wire.pipeline("HSETEX h EX 3600 FIELDS 1 f v", "SET k v EX 3600")
+    before_ms = wire.call("PEXPIRETIME k")
+    servers.nodes[1].clock.jump_wall_ms(jump_ms)
+    servers.until(lambda: abs(wire.call("PEXPIRETIME k") - before_ms) > 1000)
+    assert [pytest.approx(wire.call("PEXPIRETIME k"), abs=5)] == wire.call("HPEXPIRETIME h FIELDS 1 f")
+    wire.call([b"RESTORE", b"copy", b"0", wire.call("DUMP h")])
+    assert wire.call("HPTTL h FIELDS 1 f") == wire.call("HPTTL copy FIELDS 1 f")

@@ -96,7 +96,7 @@ def _hexpire(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit
     for name in _preloaded(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
-        elif condition and not _allows(condition, fields.ttl(name), expiry, unit):
+        elif condition and not _allows(condition, fields.ttl(name, view.day_offset_ms()), expiry, unit):
             replies.append(0)
         else:
             _set_expiry(fields, name, expiry)
@@ -121,7 +121,7 @@ def _httl(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit) -
     for name in _preloaded(fields, _named_fields(options, _NOT_POSITIVE)):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
-        elif (ttl := fields.ttl(name)) is None:
+        elif (ttl := fields.ttl(name, view.day_offset_ms() if unit.absolute else None)) is None:
             replies.append(_NO_TTL)
         else:
             replies.append(((ttl[1] if unit.absolute else ttl[0]) + unit.ms - 1) // unit.ms)
