@@ -361,6 +361,13 @@ class ReplicaReader:
         """Returns the TTL that `namespace` gives to keys that are written without one, or 0 if it gives none."""
         return self._machine.namespaces.default_ttls_ms.get(namespace, 0)
 
+    def has_space(self, namespace: int, size: int) -> bool:
+        """Returns whether the disks accept new data, and `size` more bytes fit into the quota of `namespace`."""
+        namespaces = self._machine.namespaces
+        is_limited = namespace in namespaces.limited and namespace not in namespaces.evicting
+        exceeds_quota = is_limited and namespaces.excess(namespace)[0] + size > 0
+        return not (exceeds_quota or self._engine.space_guard.growth_refusal(self._replica))
+
     def namespace_name(self, namespace: int) -> str:
         """Returns the name of `namespace`, or "" if the shard does not have it."""
         share = self._machine.namespaces.shares.get(namespace)

@@ -50,6 +50,10 @@ class SpaceGuard:
         self._log = log
         self._disk_starved = ""
 
+    def growth_refusal(self, replica: Replica) -> str:
+        """Returns why the shard that `replica` leads refuses writes that add data, or "" if it accepts them."""
+        return self.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
+
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
         return (

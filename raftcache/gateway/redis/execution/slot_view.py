@@ -490,6 +490,10 @@ class SlotView:
         """Returns an empty hash that belongs to no key until it is passed to `save`."""
         return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
 
+    def has_space(self, size: int) -> bool:
+        """Returns whether the database and the disks have space for `size` more bytes. Only the commit decides."""
+        return self._batch.reader.has_space(self._batch.namespace, size)
+
     def namespace_name(self) -> str:
         """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
         return self._batch.reader.namespace_name(self._batch.namespace)

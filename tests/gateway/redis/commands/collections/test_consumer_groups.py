@@ -123,19 +123,26 @@ def test_polling_an_empty_stream_rarely_writes() -> None:
 
 @pytest.mark.parametrize("full", ["quota", "disk"])
 def test_consumers_drain_a_stream_that_has_used_up_its_space(full: str) -> None:
-    """A new consumer can read, claim, acknowledge and delete, although pending entries take space."""
+    """A new consumer can read, claim, acknowledge and delete, although the pending entries would take more space than
+    the entries do. It names no COUNT, and also reads an empty stream.
+    """
     servers = RedisServers(1, kind="pinned")
-    wire, node = stream_of(servers, 100), servers.nodes[1]
+    wire, node = stream_of(servers, 0), servers.nodes[1]
+    wire.pipeline("XGROUP CREATE empty g 0 MKSTREAM", *[f"XADD s {number + 1} f v" for number in range(100)])
     if full == "disk":
         node.disk_free = node.settings.storage.disk_free_bytes_min - 1
     else:
-        wire.call(f"CONFIG SET maxmemory {wire.call('MEMORY USAGE s')}b")
+        wire.call(f"CONFIG SET maxmemory {sum(wire.pipeline('MEMORY USAGE s', 'MEMORY USAGE empty'))}b")
     servers.until(lambda: full == "disk" or bool(node.replica().machine.namespaces.limited))
     servers.nodes.tick(3)
     assert wire.call("XADD s * f v").startswith("OOM")
-    assert 50 == len(wire.call("XREADGROUP GROUP g ada COUNT 50 STREAMS s >")[0][1])
-    assert 50 == len(wire.call("XAUTOCLAIM s g bob 0 0")[1])
-    assert [2, 2] == wire.pipeline("XACK s g 1 2", "XDEL s 1 2")
+    assert [[b"empty", []]] == wire.call("XREADGROUP GROUP g ada STREAMS empty 0")
+    done = 0
+    while done < 100:
+        ((_, entries),) = wire.call("XREADGROUP GROUP g ada STREAMS s empty > >")
+        assert entries == wire.call("XAUTOCLAIM s g bob 0 0")[1]
+        done += wire.call([b"XACK", b"s", b"g", *[entry_id for entry_id, _ in entries]])
+    assert 2 == wire.call("XDEL s 1 2")
 
 
 def test_groups_cannot_evade_the_quota() -> None:

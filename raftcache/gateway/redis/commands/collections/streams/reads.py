@@ -1,6 +1,7 @@
 """XREAD and XREADGROUP, which read the entries that follow an id, and may wait for them.
 
-XREADGROUP returns fewer entries than were asked for if its reply gets too large. A refusal would stop the group for good.
+XREADGROUP returns fewer entries than were asked for if its reply gets too large, or its database or the disk is full.
+A refusal would stop the group for good.
 """
 
 from itertools import chain
@@ -22,11 +23,16 @@ from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import OPTIONS, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, CommandError, EncodedReply
+from raftcache.statemachine.collections.collection import UNCOUNTED_GROUP_BYTES_MAX
 from raftcache.statemachine.collections.consumer_groups import UNKNOWN, PendingEntry
 from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, format_id
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.results import ValueType
 
+PENDING_ENTRY_BYTES: Final = 200
+"""The quota that a pending entry takes, rounded up."""
+CONSUMERS_WITHOUT_SPACE: Final = 16
+"""In a full database, one XREADGROUP takes so few entries that this many consumers fit into the space beyond the quota."""
 _NO_GROUP: Final = NO_KEY_OR_GROUP + " in XREADGROUP with GROUP option"
 _MEANINGLESS_ID: Final = (
     "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
@@ -90,11 +96,22 @@ def _xreadgroup(view: SlotView, options: ReadOptions) -> object:
     reply = _StreamsReply(view)
     for at, key in enumerate(paced(options.keys)):
         stream = stream_at(view, key, counted=True)
-        member = GroupMember(view, key, stream, require_group(stream, key, options.group, _NO_GROUP), options.consumer)
+        group = require_group(stream, key, options.group, _NO_GROUP)
+        lo = stream.count_up_to(group.last_id) if after[at] == MAX_ID else stream.length()
+        count = min(options.count, stream.length() - lo)
+        if not view.has_space((count + 1) * PENDING_ENTRY_BYTES):
+            uncounted_bytes = min(stream.collection.stored_footprint, UNCOUNTED_GROUP_BYTES_MAX)
+            count = min(count, 1 + uncounted_bytes // (CONSUMERS_WITHOUT_SPACE * PENDING_ENTRY_BYTES))
+            if not count and group.consumer(options.consumer) is None:
+                # A consumer that gets nothing is not created, so that it can still drain its other streams.
+                if after[at] != MAX_ID:
+                    reply.add_stream(key, ReplyBuilder(view).finish())
+                continue
+        member = GroupMember(view, key, stream, group, options.consumer)
         if after[at] != MAX_ID:
             reply.add_stream(key, _deliver_again(view, member, shifted_id(after[at], 1), options))
-        elif (lo := stream.count_up_to(member.group.last_id)) < stream.length():
-            reply.add_stream(key, _deliver(view, member, lo, min(stream.length(), lo + options.count), options))
+        elif count:
+            reply.add_stream(key, _deliver(view, member, lo, lo + count, options))
         member.finish()
     return reply.finish_or_nil()
 
