@@ -11,6 +11,7 @@ Only RESTORE can create consumer groups exactly, and it replaces the key. So a s
 Those come with its last part, and its entries wait in a temporary file until then.
 """
 
+import heapq
 import marshal
 import secrets
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ from raftcache.rdb.parts import (
     StreamMetadata,
     batch_elements,
     bytes_of,
+    split_id,
 )
 from raftcache.rdb.values import dump_collection
 from raftcache.statemachine.model.slots import slot_of, tag_of
@@ -44,7 +46,7 @@ BATCH_WORDS_MAX = 6000
 """The most arguments in a batch of small collections. `PART_BYTES_MAX` limits it too, and `PART_ELEMENTS_MAX` its commands."""
 RESTORED_PENDING_MAX = 10_000
 """The most pending entries of a stream that one RESTORE creates, in about a second. The others are claimed one by one.
-That counts as an activity of their consumers, and leaves out those whose entries are deleted.
+That counts as an activity of their consumers. XCLAIM needs the entry, so a deleted one has a placeholder meanwhile.
 """
 SPOOL_MEMORY_BYTES = 16 << 20
 
@@ -168,11 +170,8 @@ class CollectionWriter:
         with spool:
             if state is not None and (state.groups or not end):
                 self._extend([_create_command(key, state)])
-            spool.seek(0)
-            while spool.tell() < end:
-                self._extend([[b"XADD", key, *entry] for entry in marshal.load(spool)])
-        for commands in batch_elements(_state_commands(key, state)) if state is not None else ():
-            self._extend(commands)
+            for commands in batch_elements(_stream_commands(key, _spooled_entries(spool, end), state)):
+                self._extend(commands)
 
     def _extend(self, commands: list[Command]) -> None:
         """Runs `commands` on the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it is gone."""
@@ -251,15 +250,35 @@ def _create_command(key: bytes, state: StreamMetadata) -> Command:
     return [b"RESTORE", key, b"0", dump_collection("stream", [empty])]
 
 
-def _state_commands(key: bytes, state: StreamMetadata) -> Iterator[Command]:
-    """Yields the commands that follow a stream's entries: they add the other pending entries, and set the counters."""
-    for group in state.groups:
-        for entry_id, consumer, time_ms, deliveries in group.pending[_restored_pending(state) :]:
+def _spooled_entries(spool: IO[bytes], end: int) -> Iterator[Element]:
+    spool.seek(0)
+    while spool.tell() < end:
+        yield from marshal.load(spool)
+
+
+def _stream_commands(key: bytes, entries: Iterator[Element], state: StreamMetadata | None) -> Iterator[Command]:
+    """Yields the commands that add a stream's entries and its other pending entries, and set its counters."""
+    claims = [(group.name, group.pending[_restored_pending(state) :]) for group in state.groups] if state else []
+    claimed = [([each.id] for each in pending) for _, pending in claims if pending]
+    length, previous_id, deleted_ids = 0, b"", []
+    # An entry comes before the claims of its id. Without claims, the ids are left for XADD to check.
+    for entry_id, *fields in heapq.merge(entries, *claimed, key=lambda each: split_id(each[0])) if claimed else entries:
+        if fields or entry_id != previous_id:
+            yield [b"XADD", key, entry_id, *(fields or [b"", b""])]
+            if length and not fields:
+                deleted_ids.append(entry_id)
+        length, previous_id = length + bool(fields), entry_id
+    for name, pending in claims:
+        for entry_id, consumer, time_ms, deliveries in pending:
             options = [b"TIME", b"%d" % time_ms, b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID"]
-            yield [b"XCLAIM", key, group.name, consumer, b"0", entry_id, *options]
-    added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
-    deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
-    yield [b"XSETID", key, state.last_id, *added, *deleted]
+            yield [b"XCLAIM", key, name, consumer, b"0", entry_id, *options]
+    yield from ([b"XDEL", key, entry_id] for entry_id in deleted_ids)
+    if claimed:  # The placeholders before the first entry are trimmed: XSETID cannot reset the highest deleted id.
+        yield [b"XTRIM", key, b"MAXLEN", b"%d" % length]
+    if state is not None:
+        added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
+        deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
+        yield [b"XSETID", key, state.last_id, *added, *deleted]
 
 
 def _restored_pending(state: StreamMetadata) -> int:

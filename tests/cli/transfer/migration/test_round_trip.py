@@ -140,10 +140,16 @@ def test_an_export_carries_groups_and_field_ttls(node: Node, way: str) -> None:
 
 
 @pytest.mark.slow
-def test_pending_entries_beyond_one_payload_are_claimed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They keep their consumers, times and counts."""
+@pytest.mark.parametrize("removal", ["XDEL {} {}", "XTRIM {} MAXLEN 2", "XTRIM {} MAXLEN 0"])
+def test_pending_entries_beyond_one_payload_are_claimed(
+    node: Node, monkeypatch: pytest.MonkeyPatch, removal: str
+) -> None:
+    """They keep their consumers, times and counts, also if their entries are deleted or trimmed."""
     monkeypatch.setattr(collection_writer, "RESTORED_PENDING_MAX", 4)
     filled(node.port, 0, 9)
+    entries = call(node.port, 0, "XRANGE", "9:stream", "-", "+")
+    assert isinstance(entries, list)
+    assert call(node.port, 0, *removal.format("9:stream", entries[-3][0].decode()).split())
     node.run("export", f"redis://127.0.0.1:{node.port}/1", "--namespace", "redis-0", "--prefix", "9:stream")
     infos = [str(call(node.port, number, "XINFO", "STREAM", "9:stream", "FULL")) for number in (0, 1)]
     assert 1 == len({re.sub(r"-time', \d+", "", info) for info in infos})
