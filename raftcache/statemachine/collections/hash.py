@@ -24,6 +24,9 @@ from raftcache.statemachine.model.ttl import FieldTimes
 REMOVED_BYTES_MAX: Final = 256 << 10
 """`Hash.remove_expired` stops after this many bytes of fields and values, because it has to read them."""
 
+LOOKUPS_PER_RANK: Final = 16
+"""About how many lookups `Hash.few_live_ranks` needs for one field. Skipping an expired field takes one."""
+
 _LEFT_MS_MAX: Final = 1 << 60
 """A longer TTL is cut to this, so that all times fit into 63 bits."""
 _CLOCK_ERROR_MS_MAX: Final = 1000
@@ -95,7 +98,29 @@ class Hash(FieldMap):
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
         """The positions count expired fields too."""
         chunks = super().chunks(lo, hi)
-        return self._without_expired(chunks) if self._has_expired else chunks
+        if not self._has_expired:
+            return chunks
+        is_whole = not lo and hi in (-1, self.stored_length())
+        ranks = self.few_live_ranks() if is_whole else None
+        return self._without_expired(chunks) if ranks is None else self._chunks_at(ranks)
+
+    def few_live_ranks(self) -> list[int] | None:
+        """Returns the ascending positions of the unexpired fields, or None if it is cheaper to skip the expired ones."""
+        trees, stored = self.collection.trees, self.stored_length()
+        if (
+            self.length() * LOOKUPS_PER_RANK >= stored
+            or trees[0].insertion_order
+            or trees[0].only_leaf()
+            or trees[1].only_leaf()
+        ):
+            return None
+        ranks = _ranks_without_ttl(self.collection)
+        for keys, _ in trees[2].chunks(_count_through(self.collection, self._now_ms), trees[2].count):
+            fields = [key[_TIME_BYTES:] for key in keys]
+            for at, field in enumerate(fields):
+                super().preload(fields, at)
+                ranks.append(trees[0].rank(self._key_of(field)))
+        return sorted(ranks)
 
     # --- TTLs ---------------------------------------------------------------------------------------------------------
 
@@ -172,6 +197,12 @@ class Hash(FieldMap):
             kept = [at for at, field in enumerate(fields) if not self.is_expired(field)]
             yield [fields[at] for at in kept], [values[at] for at in kept]
 
+    def _chunks_at(self, ranks: list[int]) -> Iterator[Chunk]:
+        for at, rank in enumerate(ranks):
+            self.collection.pager.source.preload(self.item_at, ranks, at)
+            field, value = self.item_at(rank)
+            yield [field], [value]
+
     def _touch_pages(self, field: bytes) -> None:
         """Reads the pages that a change of `field` needs."""
         super().get(field)
@@ -192,6 +223,24 @@ def update_field_times(collection: Collection) -> None:
         collection.field_times = FieldTimes(times.offset_ms, times.horizon_ms, first_ms, last_ms, count)
     else:
         collection.trees, collection.field_times = trees[:1], None
+
+
+def _ranks_without_ttl(collection: Collection) -> list[int]:
+    """Returns the positions of the fields without a TTL. The first two trees must have pages, and so the same order.
+    It halves each range of fields that has fewer TTLs than fields.
+    """
+    fields, expiries = collection.trees[0], collection.trees[1]
+    ranks: list[int] = []
+    ranges = [(0, fields.count, 0, expiries.count)]
+    while ranges:
+        lo, hi, ttl_lo, ttl_hi = ranges.pop()
+        if ttl_hi <= ttl_lo:
+            ranks.extend(range(lo, hi))
+        elif ttl_hi - ttl_lo < hi - lo:
+            middle = (lo + hi) // 2
+            ttl_middle = expiries.rank(fields.item_at(middle)[0])
+            ranges += [(lo, middle, ttl_lo, ttl_middle), (middle, hi, ttl_middle, ttl_hi)]
+    return ranks
 
 
 def _expiry_at(collection: Collection, rank: int) -> int:

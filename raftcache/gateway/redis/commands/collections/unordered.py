@@ -16,6 +16,7 @@ from raftcache.gateway.redis.execution.syntax import ArgumentReader, parse_integ
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.statemachine.collections.field_map import SMALL_ELEMENT_BYTES_MAX, SMALL_LENGTH_MAX, FieldMap
+from raftcache.statemachine.collections.hash import LOOKUPS_PER_RANK, Hash
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.limits import INTEGER_MAX
@@ -196,8 +197,14 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
     if count >= length:
         yield from fields.chunks()
     elif length:
-        ranks: Iterator[int] = _distinct_ranks(view.random, stored) if count > 0 else _any_ranks(view.random, stored)
-        if length < stored:
+        # Drawing among all stored fields takes `stored / length` attempts for each result.
+        is_mostly_expired = length * length * LOOKUPS_PER_RANK < stored * abs(count)
+        live = fields.few_live_ranks() if is_mostly_expired and isinstance(fields, Hash) else None
+        end = length if live else stored
+        ranks: Iterator[int] = _distinct_ranks(view.random, end) if count > 0 else _any_ranks(view.random, end)
+        if live:
+            ranks = map(live.__getitem__, ranks)
+        elif length < stored:
             ranks = _unexpired_ranks(view, fields, ranks)
         drawn: list[int] = []
         for done in range(0, abs(count), _ADDED_AT_ONCE):

@@ -159,6 +159,21 @@ def test_no_command_sees_a_field_that_has_expired_and_is_still_stored() -> None:
     check_pages_of(servers)
 
 
+@pytest.mark.slow
+def test_reads_do_not_pay_for_the_expired_fields() -> None:
+    """They find the few live fields, with and without a TTL, within a limit of work that is too low to read all pages."""
+    servers, wire = alone(limits=replace(TINY_PAGES, collection_page_bytes=300, redis_call_work_max=300))
+    wire.pipeline("HSET h a 1 b 2", "HSETEX h EX 999 FIELDS 2 c 3 d 4")
+    for first in range(0, 1500, 20):
+        assert 1 == wire.call(hsetex(b"h", 90_000, range(first, first + 20)))
+    pass_ms(servers, 90_000)
+    live = [b"a", b"b", b"c", b"d"]
+    assert live == sorted(wire.call("HKEYS h")) == sorted(set(wire.call("HRANDFIELD h -99")))
+    assert 3 == len(set(wire.call("HRANDFIELD h 3")) & set(live))
+    assert [b"OK", [b"1", b"4"]] == wire.pipeline([b"RESTORE", b"copy", b"0", wire.call("DUMP h")], "HMGET copy a d")
+    assert length_of_root(stored(servers, b"h").root) > 1400
+
+
 def test_a_hash_expires_with_its_last_field() -> None:
     """Its key is absent before anything is removed, and a write makes a new key without the old one's TTL."""
     servers, wire = alone()
