@@ -128,3 +128,18 @@ def test_a_search_reads_the_pages_of_its_area(monkeypatch: pytest.MonkeyPatch) -
 
     few, many, everything = pages_of_search(5, 12), pages_of_search(100, 12), pages_of_search(1, 2000)
     assert 0 < many < 3 * few < everything
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_search_for_the_nearest_members_reads_few_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It returns the beginning of the whole result, also in a narrow box and far from all members."""
+    servers, measured = RedisServers(1), list[object]()
+    wire, distance_to = servers.connect(servers.nodes[1]), SearchArea.distance_to
+    wire.call(f"GEOADD k {' '.join(f'{at % 40 / 100} {at // 40 / 100} m{at}' for at in range(1600))}")
+    monkeypatch.setattr(SearchArea, "distance_to", lambda area, at: measured.append(at) or distance_to(area, at))
+    for area in ["3 1 BYRADIUS 900", "0.2003 0.1312 BYBOX 1 900", "0.2003 0.1312 BYRADIUS 900"]:
+        expected = wire.call(f"GEOSEARCH k FROMLONLAT {area} km ASC")[:5]
+        measured.clear()
+        assert expected == wire.call(f"GEOSEARCH k FROMLONLAT {area} km COUNT 5")
+    assert len(measured) < 400

@@ -77,6 +77,11 @@ class SearchArea:
         distance = distance_meters(self.center, position)
         return distance if distance <= self.radius else None
 
+    def halved(self) -> "SearchArea":
+        """Returns a circle around the same centre that reaches half as far."""
+        reach = min(self.radius, hypot(self.half_width, self.half_height), _HALF_EQUATOR_METERS)
+        return SearchArea(self.center, reach / 2)
+
     def score_ranges(self) -> list[tuple[int, int]]:
         """Returns the scores `[lo, hi)` of a few cells that cover the area, and are about as wide as it is."""
         bounds, shift = self._bounds(), self._cell_shift()

@@ -1,6 +1,7 @@
 """The commands that find the members in a circle or a box: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS commands.
 
 A search reads only the cells that cover its area. Only a sorted one keeps members in memory, and at most COUNT.
+A search for the nearest COUNT members reads only a circle that has so many.
 """
 
 from collections.abc import Iterator
@@ -28,6 +29,9 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 
 MATCH_OVERHEAD_BYTES: Final = 200
 """The memory that sorting needs for each member, in addition to its name."""
+
+CANDIDATES_MIN: Final = 256
+"""A search whose cells have no more members than this is not narrowed, because that would cost as much as it saves."""
 
 _DETAILS: Final = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
 _STORES: Final = (b"STORE", b"STOREDIST")
@@ -104,7 +108,8 @@ class _GeoSearch:
     def run(self, event: bytes) -> object:
         """Returns the members in the area, or stores them with the keyspace event `event` and returns their number."""
         view, flags, unit = self._view, self.flags, self._unit_meters
-        matches = self._matches()
+        wants_nearest = self._order != b"DESC" and b"ANY" not in flags
+        matches = self._nearest_matches(self._count) if self._count and wants_nearest else self._matches(self._area)
         if b"ANY" in flags:
             if self._count is None:
                 raise CommandError("ERR the ANY argument requires COUNT argument")
@@ -127,15 +132,31 @@ class _GeoSearch:
             reply.add([row if len(row) > 1 else name])
         return reply.finish()
 
-    def _matches(self) -> Iterator[_Match]:
-        members, area, meter = self._members, self._area, self._view.meter
-        meter.count_scan(16 * POSITION_WORK_BYTES)
+    def _nearest_matches(self, count: int) -> Iterator[_Match]:
+        """Returns matches among which are the nearest `count`."""
+        areas = [self._area]
+        while areas[-1].radius > 1 and sum(map(len, self._rank_ranges(areas[-1]))) > max(count, CANDIDATES_MIN):
+            areas.append(areas[-1].halved())
+        for circle in reversed(areas[1:]):
+            if any(islice(self._matches(circle), count - 1, None)):
+                return self._matches(circle)
+        return self._matches(self._area)
+
+    def _rank_ranges(self, area: SearchArea) -> Iterator[range]:
+        """Yields the ranks of the members in each cell of `area`."""
+        self._view.meter.count_scan(16 * POSITION_WORK_BYTES)
         for scores_between in area.score_ranges():
-            lo, hi = [members.count_below_score(float(score), or_equal=False) for score in scores_between]
-            for names, scores in members.chunks(lo, hi):
-                meter.count_scan(len(names) * POSITION_WORK_BYTES)
+            lo, hi = [self._members.count_below_score(float(score), or_equal=False) for score in scores_between]
+            yield range(lo, hi)
+
+    def _matches(self, within: SearchArea) -> Iterator[_Match]:
+        """Yields the members that lie in the search's area, and no further from its centre than `within.radius`."""
+        for ranks in self._rank_ranges(within):
+            for names, scores in self._members.chunks(ranks.start, ranks.stop):
+                self._view.meter.count_scan(len(names) * POSITION_WORK_BYTES)
                 for name, score in zip(names, scores, strict=True):
-                    if (meters := area.distance_to(position_of(score))) is not None:
+                    meters = self._area.distance_to(position_of(score))
+                    if meters is not None and meters <= within.radius:
                         yield name, score, meters
 
     def _sorted(self, matches: Iterator[_Match]) -> Iterator[_Match]:
