@@ -203,7 +203,7 @@ class _BlockedCommand(BlockingCommand):
             is_transient = False
         else:
             is_transient = error.retryable or isinstance(error, (DeadlineExpired, SessionExpired, SessionWindow))
-        if not is_transient and (self.final_reply is None or not error.definite):
+        if not is_transient and (self.final_reply in (None, NULL_ARRAY) or not error.definite):
             self._finish(error)
         elif self._finish_or_wait():
             self._owner.back_off(self)

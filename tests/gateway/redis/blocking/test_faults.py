@@ -10,7 +10,7 @@ from raftcache.auth.authorizer import TableState
 from raftcache.catalog.metadata import without_node
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.clock import NS_PER_MS
-from raftcache.config.settings import RedisSection
+from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.connection import READ_AHEAD_BYTES_MAX
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.auth import prefix_role
@@ -85,6 +85,21 @@ def test_a_pop_in_doubt_outlasts_its_deadline_its_timeout_and_a_flush() -> None:
     nodes.heal()
     assert [[b"q", b"a"]] == waiter.replies(1)
     assert_nothing_waits(servers)
+
+
+@pytest.mark.slow
+def test_a_refusal_that_comes_after_the_timeout_is_reported() -> None:
+    """With nil instead, a client would take its queue for empty for ever."""
+    servers = RedisServers(limits=LimitsSection(batch_reply_bytes_max=1000))
+    nodes, wire = servers.nodes, servers.connect()
+    wire.call([b"RPUSH", b"q", bytes(2000)])
+    nodes.hold_calls = is_pop
+    wire.received.clear()
+    wire.send("BLPOP q 0.1")
+    pass_ticks(servers, 7)
+    nodes.hold_calls = lambda call: False
+    nodes.let_go(nodes.held.pop())
+    assert "batch_reply_bytes_max" in wire.replies(1)[0]
 
 
 @pytest.mark.slow
