@@ -9,20 +9,27 @@ transfer dies. A stream always uses one, because each of its entries is a comman
 
 Only RESTORE can create consumer groups exactly, and it replaces the key. So a stream begins as the payload of its groups.
 Those come with its last part, and its entries wait in a temporary file until then.
+
+A call whose outcome is unknown is repeated. That would double the elements of a list or a stream, so those are built
+again from the file.
 """
 
 import heapq
 import marshal
 import secrets
+import weakref
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
+from functools import partial
+from itertools import chain, count, islice
+from os import SEEK_END
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_MS, SystemClock
-from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
+from raftcache.errors import InvalidRequest, OutcomeUnknown, PermissionDenied, PreconditionFailed, RaftCacheError
 from raftcache.rdb.parts import (
     PART_BYTES_MAX,
     PART_ELEMENTS_MAX,
@@ -49,6 +56,8 @@ RESTORED_PENDING_MAX = 10_000
 That counts as an activity of their consumers. XCLAIM needs the entry, so a deleted one has a placeholder meanwhile.
 """
 SPOOL_MEMORY_BYTES = 16 << 20
+ATTEMPTS_MAX = 3
+"""The most attempts of a write whose outcome stays unknown."""
 
 _ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
@@ -95,8 +104,9 @@ class CollectionWriter:
         """The key under which a large collection is being built, or empty if there is none or it was refused."""
         self._is_created = False
         """Whether the temporary key has been written yet."""
-        self._spool: IO[bytes] | None = None
-        """The entries of the stream that is being built, until its last part comes."""
+        self._spool = SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it is closed with this object
+        """The elements of the list or stream that is being written."""
+        weakref.finalize(self, self._spool.close)
 
     def write(self, part: CollectionPart, ttl: KeyTtl) -> None:
         """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
@@ -109,19 +119,22 @@ class CollectionWriter:
             return
         if not part.number:
             self.flush()
+            self._end_key()
             self._temporary, self._is_created = temporary_key(part.key), False
         if not (key := self._temporary):
             return
         # A further field keeps a hash from vanishing when all its fields so far have expired.
         keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
         try:
-            if part.type == "stream":
-                self._write_stream(part, batches)
+            if part.type in ("list", "stream"):
+                marshal.dump(part.elements, self._spool)
+                finish = partial(self._build_from_spool, part, ttl)
             else:
                 for elements in batches:
-                    self._extend([*keep, *_add_commands(key, part.type, elements)])
+                    _repeat_if_unknown(partial(self._extend, [*keep, *_add_commands(key, part.type, elements)]))
+                finish = partial(self._finish, part.key, [[b"HDEL", key, key]] if keep else [], ttl)
             if not part.more:
-                self._finish(part.key, [[b"HDEL", key, key]] if keep else [], ttl)
+                _repeat_if_unknown(finish)
         except _REFUSALS as error:
             self.abandon()
             self._on_refused(part.key, error)
@@ -159,19 +172,19 @@ class CollectionWriter:
             else:
                 self._on_refused(key, error)
 
-    def _write_stream(self, part: CollectionPart, batches: list[list[Element]]) -> None:
-        """Sets the entries of `part` aside, and builds the stream under the temporary key after its last part."""
-        spool = self._spool = self._spool or SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it outlives the call
-        for entries in batches:
-            marshal.dump(entries, spool)
-        if part.more:
-            return
-        key, state, end = self._temporary, part.stream, spool.tell()
-        with spool:
-            if state is not None and (state.groups or not end):
-                self._extend([_create_command(key, state)])
-            for commands in batch_elements(_stream_commands(key, _spooled_entries(spool, end), state)):
+    def _build_from_spool(self, part: CollectionPart, ttl: KeyTtl) -> None:
+        """Writes the list or stream whose last part is `part`. Each attempt has a temporary key of its own."""
+        if self._is_created:
+            self._run([[b"DEL", self._temporary]])
+        key = self._temporary = temporary_key(part.key)
+        self._is_created, elements = False, _spooled_elements(self._spool)
+        if part.type == "list":
+            for batch in batch_elements(elements):
+                self._extend(_add_commands(key, part.type, batch))
+        else:
+            for commands in batch_elements(_stream_commands(key, elements, part.stream)):
                 self._extend(commands)
+        self._finish(part.key, [], ttl)
 
     def _extend(self, commands: list[Command]) -> None:
         """Runs `commands` on the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it is gone."""
@@ -198,15 +211,14 @@ class CollectionWriter:
 
     def _end_key(self) -> bytes:
         """Forgets the temporary key, and returns it."""
-        if self._spool is not None:
-            self._spool.close()
-        temporary, self._temporary, self._spool = self._temporary, b"", None
+        self._spool.truncate(self._spool.seek(0))
+        temporary, self._temporary = self._temporary, b""
         return temporary
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
         """Runs `commands`. Returns the error if a key is invalid, too large or forbidden, and raises any other error."""
         try:
-            _check(self._run(commands))
+            _repeat_if_unknown(lambda: _check(self._run(commands)))
         except _REFUSALS as error:
             return error
         return None
@@ -219,6 +231,13 @@ def temporary_key(key: bytes) -> bytes:
         # The key is its own tag where possible, because clients that list keys may expect text.
         return head + (b"{%b}" % key if key and key in head and b"}" not in key else tag_of(slot))
     return next(each for each in (head + b"%x" % number for number in count()) if slot_of(each) == slot)
+
+
+def _repeat_if_unknown(write: Callable[[], None]) -> None:
+    for _ in range(ATTEMPTS_MAX - 1):
+        with suppress(OutcomeUnknown):
+            return write()
+    return write()
 
 
 def _check(replies: list[Any]) -> None:
@@ -250,14 +269,19 @@ def _create_command(key: bytes, state: StreamMetadata) -> Command:
     return [b"RESTORE", key, b"0", dump_collection("stream", [empty])]
 
 
-def _spooled_entries(spool: IO[bytes], end: int) -> Iterator[Element]:
+def _spooled_elements(spool: IO[bytes]) -> Iterator[Element]:
+    end = spool.seek(0, SEEK_END)
     spool.seek(0)
     while spool.tell() < end:
         yield from marshal.load(spool)
 
 
 def _stream_commands(key: bytes, entries: Iterator[Element], state: StreamMetadata | None) -> Iterator[Command]:
-    """Yields the commands that add a stream's entries and its other pending entries, and set its counters."""
+    """Yields the commands that create a stream with its entries, its groups and its counters."""
+    first = list(islice(entries, 1))
+    entries = chain(first, entries)
+    if state is not None and (state.groups or not first):
+        yield _create_command(key, state)
     claims = [(group.name, group.pending[_restored_pending(state) :]) for group in state.groups] if state else []
     claimed = [([each.id] for each in pending) for _, pending in claims if pending]
     length, previous_id, deleted_ids = 0, b"", []

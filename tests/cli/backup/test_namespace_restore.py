@@ -18,6 +18,7 @@ from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer import value_writer
+from raftcache.cli.transfer.collection_writer import ATTEMPTS_MAX
 from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
 from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown
 from raftcache.storage.backup.archive import BackupArchive
@@ -150,13 +151,13 @@ def test_a_refused_value_fails_the_restore(cluster: Cluster, monkeypatch: pytest
 
 @pytest.mark.slow
 def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node fails after it has extended a list, so the restore starts again in another temporary namespace."""
+    """Nodes keep failing after they have extended a list, so the restore starts again in another temporary namespace."""
     before, write = namespaces(cluster), NamespaceCommands.write
+    losses = iter([True] * ATTEMPTS_MAX)
 
     def lose_response(self: NamespaceCommands, commands: list[Command]) -> list[object]:
         replies = write(self, commands)
-        if any(each[0] == b"RPUSH" for each in commands):
-            monkeypatch.setattr(NamespaceCommands, "write", write)
+        if any(each[0] == b"RPUSH" for each in commands) and next(losses, False):
             raise OutcomeUnknown("the connection was closed")
         return replies
 

@@ -24,10 +24,17 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.transfer import convert
-from raftcache.cli.transfer.collection_writer import CollectionWriter, temporary_key
+from raftcache.cli.transfer.collection_writer import temporary_key
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX
-from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest, NamespaceNotFound, PreconditionFailed
+from raftcache.errors import (
+    BatchTooLarge,
+    CrossSlot,
+    InvalidRequest,
+    NamespaceNotFound,
+    OutcomeUnknown,
+    PreconditionFailed,
+)
 from raftcache.gateway.grpc.kv.service import SERVICE
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2
@@ -213,16 +220,39 @@ def test_a_bad_collection_leaves_its_key_as_it_was(space: Space, fields: dict[st
 def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the key would get only the later elements."""
     space.push("l", 1200)
-    lines, write = space.cli("export", "--prefix", "l"), CollectionWriter.write
+    lines, write = space.cli("export", "--prefix", "l"), NamespaceCommands.write
 
-    def evicting(writer: CollectionWriter, part: Any, ttl: Any) -> None:
-        if part.number == 1:
+    def evicting(self: NamespaceCommands, commands: list[list[bytes]]) -> list[Any]:
+        if any(b"500" in each for each in commands):
             space.cli("del", "--yes", "--prefix", "l:")
-        write(writer, part, ttl)
+        return write(self, commands)
 
-    monkeypatch.setattr(CollectionWriter, "write", evicting)
+    monkeypatch.setattr(NamespaceCommands, "write", evicting)
     assert "temporary key" in space.cli("import", stdin=lines, code=ExitCode.PRECONDITION)
     assert (1200, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
+
+
+@pytest.mark.slow
+def test_an_import_outlasts_lost_responses(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One write of each collection takes effect, and then its node dies. No element is doubled."""
+    space.push("l", 1200)
+    space.redis("SADD s " + " ".join(map(str, range(600))))
+    space.redis("XADD x 1 f v")
+    lines, write = space.cli("export"), NamespaceCommands.write
+    fatal = {(b"HSET", b"value"), (b"RPUSH", b"500"), (b"SADD", b"7"), (b"XADD", b"1-0")}
+
+    def dying(self: NamespaceCommands, commands: list[list[bytes]]) -> list[Any]:
+        replies = write(self, commands)
+        if met := fatal & {(each[0], word) for each in commands for word in each}:
+            fatal.difference_update(met)
+            raise OutcomeUnknown("the connection was closed")
+        return replies
+
+    space.cli("del", "h", "l", "s", "x")
+    monkeypatch.setattr(NamespaceCommands, "write", dying)
+    space.cli("import", stdin=lines)
+    lengths = [space.redis(each) for each in ("HLEN h", "LLEN l", "SCARD s", "XLEN x")]
+    assert ([1, 1200, 600, 1], set()) == (lengths, fatal)
 
 
 @pytest.mark.slow
