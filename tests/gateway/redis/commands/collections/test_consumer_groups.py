@@ -175,5 +175,6 @@ def test_a_backlog_beyond_the_reply_limit_comes_in_several_replies() -> None:
     new = [wire.call("XREADGROUP GROUP g c STREAMS s >")[0][1] for _ in range(4)]
     assert [[b"1-0", b"1-1"], [b"1-2"], [b"1-3"], [b"1-4"]] == [[entry[0] for entry in each] for each in new]
     assert new[0] == wire.call("XREADGROUP GROUP g c COUNT 5 STREAMS s 0")[0][1]
+    assert new[0] == wire.call("XREAD BLOCK 0 STREAMS s 0")[0][1]
     assert [b"1-2", new[0], []] == wire.call("XAUTOCLAIM s g d 0 0")
     assert [[b"c", b"3"], [b"d", b"2"]] == wire.call("XPENDING s g")[3]

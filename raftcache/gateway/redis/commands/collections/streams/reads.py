@@ -66,11 +66,23 @@ def _xread(view: SlotView, options: ReadOptions) -> object:
         stream = stream_at(view, key, counted=True)
         lo, hi = stream.count_up_to(after[at]), stream.length()
         if lo < hi:
-            reply.add_stream(key, entries_reply(view, stream, lo, min(hi, lo + options.count)))
+            reply.add_stream(key, _entries_read(view, stream, lo, min(hi, lo + options.count), options))
     if options.block_ms >= 0 and not reply.count:
         # Repeated with `$`, the command would never find an entry.
         view.wait_for_writes([format_id(after[at]) if each == b"$" else each for at, each in enumerate(options.ids)])
     return reply.finish_or_nil()
+
+
+def _entries_read(view: SlotView, stream: EntryStream, lo: int, hi: int, options: ReadOptions) -> EncodedReply:
+    """Returns the entries at the positions `[lo, hi)`. A client that blocks comes back, so it may get only the first."""
+    if options.block_ms < 0:
+        return entries_reply(view, stream, lo, hi)
+    reply = ReplyBuilder(view)
+    for entry in chain.from_iterable(stream.chunks(lo, hi)):
+        if not reply.has_room(entry[1], len(options.keys)):
+            break
+        reply.add([entry_reply(view, entry)])
+    return reply.finish()
 
 
 def _id_to_read_after(view: SlotView, key: bytes, given: bytes) -> bytes:
