@@ -1076,6 +1076,7 @@ def writes_untold(patch: Patches) -> None:
         slots: Sequence[Slot] | None = None,
         pause_at: int = NO_PAUSE,
         collections: set[bytes] | None = None,
+        unversioned: set[bytes] | None = None,
     ) -> int:
         changes = self.changes
         if together:
@@ -1090,6 +1091,7 @@ def writes_untold(patch: Patches) -> None:
             slots=slots,
             pause_at=pause_at,
             collections=collections,
+            unversioned=unversioned,
         )
         self.changes = changes
         return written
