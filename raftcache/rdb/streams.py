@@ -12,6 +12,7 @@ Each list follows its length. `*` came with the type `WITH_COUNTERS`, and `**` w
 from collections.abc import Iterable, Iterator
 from io import BytesIO
 from itertools import chain
+from struct import Struct
 from typing import Final
 
 from raftcache.rdb.encoding import (
@@ -33,7 +34,6 @@ from raftcache.rdb.parts import (
     StreamMetadata,
     split_id,
 )
-from raftcache.statemachine.collections.stream import ID_PARTS, STREAM_ID_BYTES, format_id
 
 PLAIN: Final = 15
 WITH_COUNTERS: Final = 19
@@ -47,6 +47,7 @@ _WRAP: Final = 1 << 64
 _NODE_ENTRIES_MAX: Final = 100
 _NODE_BYTES_MAX: Final = 4096
 """Redis' default limits for a node. It keeps the nodes that it loads as they are."""
+_ID: Final = Struct(">QQ")
 GROUP_RECORD_BYTES: Final = 256
 """The memory of a decoded group, consumer or pending entry."""
 
@@ -63,9 +64,9 @@ class StreamDecoder:
     def entries(self) -> Iterator[Element]:
         """Yields the entries, whose ids must ascend."""
         for _ in range(self._reader.length()):
-            if len(node_id := self._reader.string()) != STREAM_ID_BYTES:
+            if len(node_id := self._reader.string()) != _ID.size:
                 raise RdbError("a node of a stream has no id")
-            for entry_id, fields in _read_node(read_listpack(self._reader), *ID_PARTS.unpack(node_id)):
+            for entry_id, fields in _read_node(read_listpack(self._reader), *_ID.unpack(node_id)):
                 if entry_id <= self._top_id or not fields:
                     raise RdbError("an entry of a stream is out of order, or has no fields")
                 self._length, self._top_id = self._length + 1, entry_id
@@ -95,7 +96,7 @@ class StreamDecoder:
         entries_read = -1 if self._type == PLAIN else max(-1, _signed(reader.length()))
         deliveries, top_id = list[tuple[bytes, int, int]](), b""
         for _ in self._records():
-            if (entry_id := reader.take(STREAM_ID_BYTES)) <= top_id:
+            if (entry_id := reader.take(_ID.size)) <= top_id:
                 raise RdbError("a pending entry is out of order")
             deliveries.append((top_id := entry_id, self._time(), max(0, _signed(reader.length()))))
         consumers, owners, owned = dict[bytes, ConsumerState](), dict[bytes, bytes](), 0
@@ -106,12 +107,12 @@ class StreamDecoder:
             active_ms = self._time() if self._type == WITH_ACTIVITY else seen_ms
             consumers[consumer] = ConsumerState(consumer, seen_ms, active_ms)
             for _ in self._records():
-                owners[reader.take(STREAM_ID_BYTES)], owned = consumer, owned + 1
+                owners[reader.take(_ID.size)], owned = consumer, owned + 1
         pending = []
         for entry_id, time_ms, count in deliveries:
             reader.charge(0)
             if entry_id in owners:
-                pending.append(PendingState(format_id(entry_id), owners[entry_id], time_ms, count))
+                pending.append(PendingState(b"%d-%d" % _ID.unpack(entry_id), owners[entry_id], time_ms, count))
         if not len(pending) == len(deliveries) == owned:
             raise RdbError("a pending entry does not have exactly one consumer")
         return GroupState(name, last_id, entries_read, list(consumers.values()), pending)
@@ -199,7 +200,7 @@ def _write_node(data: BytesIO, entries: list[Element], charge: Charge) -> int:
         if body.tell() >= _NODE_BYTES_MAX:
             break
     listpack = encode_listpack(encode_listpack_item(count) + encode_listpack_item(0) + body.getvalue(), item_count)
-    data.writelines([encode_string(ID_PARTS.pack(*node_id)), encode_string(listpack)])
+    data.writelines([encode_string(_ID.pack(*node_id)), encode_string(listpack)])
     return count
 
 
@@ -220,7 +221,7 @@ def _write_group(data: BytesIO, group: GroupState, rdb_type: int, charge: Charge
 
 def pack_id(entry_id: bytes) -> bytes:
     """Returns a stream id such as `5-1` in 16 bytes, as RDB and the state machine store it."""
-    return ID_PARTS.pack(*split_id(entry_id))
+    return _ID.pack(*split_id(entry_id))
 
 
 def _signed(number: int) -> int:
