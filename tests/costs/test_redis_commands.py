@@ -237,11 +237,11 @@ def with_collections(servers: RedisServers, loads: Iterable[tuple[Load, list[Sto
         yield load
 
 
-def too_costly(servers: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
+def too_costly(servers: RedisServers, loads: Iterator[Load], calls_max: int = CALLS_MAX) -> dict[str, Cost]:
     costs = {load.name: cost_of(servers, load) for load in loads}
     assert costs
     return {
-        name: cost for name, cost in costs.items() if cost.calls > CALLS_MAX or cost.memory_bytes > MEMORY_BYTES_MAX
+        name: cost for name, cost in costs.items() if cost.calls > calls_max or cost.memory_bytes > MEMORY_BYTES_MAX
     }
 
 
@@ -285,7 +285,8 @@ def test_every_template_is_a_valid_command() -> None:
 )
 def test_a_command_is_done_in_short_steps_and_little_memory(servers: RedisServers, name: str) -> None:
     """Each command stays within the bounds with its worst arguments: alone, pipelined, in MULTI and in a script."""
-    assert {} == too_costly(servers, loads_of(name, SIZES))
+    # COMMAND describes all commands, and `SCALE` does not reduce their number.
+    assert {} == too_costly(servers, loads_of(name, SIZES), CALLS_MAX * (8 if name == "command" else 1))
 
 
 @pytest.mark.slow

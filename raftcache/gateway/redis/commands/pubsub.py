@@ -23,6 +23,8 @@ from raftcache.gateway.redis.state.services import RedisServices
 
 COUNT_WORK_UNITS: Final = 50
 """The work of counting the receivers of a channel for a script: a round trip of 0.5 ms, which holds up its slot."""
+CHECKED_PATTERNS_MAX: Final = 1000
+"""A PSUBSCRIBE with more patterns is assumed to match keyspace events, because checking them all would take too long."""
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of pattern matching. The name of a keyspace
 channel contains a key, so it may be `KEY_BYTES_CEILING` bytes longer.
@@ -63,7 +65,8 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     def subscribe(done: Callable[[object], None]) -> None:
         client.services.pubsub.nodes.acquire_lease(partial(leased, done))
 
-    if not any(may_match_events(kind, name) for name in names):
+    is_checked = kind != PATTERN or len(names) <= CHECKED_PATTERNS_MAX
+    if is_checked and not any(may_match_events(kind, name) for name in names):
         return DeferredReply(subscribe)
 
     def entered(done: Callable[[object], None], reply: object) -> None:
