@@ -6,6 +6,7 @@ in the end                  every watcher has reached its shards' revisions
 """
 
 import re
+from dataclasses import replace
 from functools import partial
 
 from raftcache.clock import NS_PER_MS
@@ -100,7 +101,9 @@ class WatchClient:
                 if before != after and max(lo, old_lo) < min(hi, old_hi)
             ]
             due = self._changes_in(moves)
-            if due != told or any(after < before for _, _, before, after in moves):
+            if due != [replace(each, namespace_name="") for each in told] or any(
+                after < before for _, _, before, after in moves
+            ):
                 self.world.fail("a watcher missed nothing", f"from {self.reached} to {reached}: {told}, and not {due}")
         self.position, self.reached = position, reached
 

@@ -206,8 +206,8 @@ def test_a_sentinel_is_refused(node: Node, command: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["lines", "import", "export"])
 def test_an_interrupt_leaves_no_temporary_key(node: Node, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
-    """Ctrl-C comes between the two parts of a list that is copied from database 0 to database 1."""
-    call(node.port, 0, "RPUSH", "list", *range(600))
+    """Ctrl-C comes between the two parts of a set that is copied from database 0 to database 1."""
+    call(node.port, 0, "SADD", "set", *range(600))
     url, write = f"redis://127.0.0.1:{node.port}", collection_writer.CollectionWriter.write
     words = {
         "lines": ["import", "--namespace", "redis-1"],

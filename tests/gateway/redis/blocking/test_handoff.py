@@ -228,6 +228,7 @@ def test_blocked_clients_are_served_as_in_redis(redis: socket.socket, seed: int)
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_clients_behind_a_slow_script_do_not_delay_those_of_another_database() -> None:
     """Their attempts reach the limit of their node for the shard, and wait at the leader."""
     servers = RedisServers(kind="pinned")

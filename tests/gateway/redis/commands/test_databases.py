@@ -341,6 +341,7 @@ def test_each_acknowledged_swap_counts_once(seed: int) -> None:
     ("command", "source"),
     [("EVAL_RO", "return redis.call('get', 'k')"), ("EVAL", "redis.call('object', redis.call('get', 'k'))")],
 )
+@pytest.mark.interpreted
 def test_a_script_that_outlasts_a_swap_reads_nothing_of_the_other_database(command: str, source: str) -> None:
     """Neither its reply nor its refusal is followed by a commit, which would notice the swap."""
     servers = RedisServers()

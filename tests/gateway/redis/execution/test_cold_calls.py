@@ -94,7 +94,7 @@ def test_fields_expire_on_cold_pages(is_read: bool) -> None:
         waits, reads = node.page_cache.waits, node.page_cache.prefetcher.reads
         node.clock.advance_ns(60 * 10**9)
         assert not is_read or [None, b"1"] == wire.call("HMGET hash k99 k100")
-        servers.until(lambda: not node.replica().machine.expiring)
+        servers.until(lambda: not node.replica().machine.has_ttls)
     assert 2 * (node.page_cache.waits - waits) < node.page_cache.prefetcher.reads - reads
     assert {*NAMES[:2], *NAMES[100:]} == {name.decode() for name in wire.call("HKEYS hash")}
 
@@ -255,18 +255,24 @@ def test_a_suspended_read_sees_one_version_of_its_collection() -> None:
     assert [b"new", b"new"] == [elements[0], elements[-1]]
 
 
+def live_stacks() -> set[_CommandStack]:
+    """Returns the stacks of this process on which a command is running or suspended."""
+    return {each for each in gc.get_objects() if type(each) is _CommandStack and not each.dead}
+
+
 @pytest.mark.parametrize("command", ["HINCRBY hash k7 1", script(SUM, "k0")], ids=["command", "script"])
 def test_a_call_ends_at_its_deadline_while_the_disk_hangs(command: Words) -> None:
     """It has no effect, and leaves no memory and no stack behind."""
     wire = filled(settings=RedisSection(deadline_ms=2_000, turn_us=0))
     servers = wire.servers
     make_cold(servers.nodes)
+    of_other_tests = live_stacks()
     with servers.nodes[1].page_cache.hanging():
         assert wire.times_out(command)
         for _ in range(3):
             servers.tick()
         assert 0 == servers.by_node[servers.nodes[1]].env.gateway.in_flight.total
-        assert [] == [each for each in gc.get_objects() if type(each) is _CommandStack and not each.dead]
+        assert set() == live_stacks() - of_other_tests
     assert [b"1", b"1"] == servers.connect(servers.nodes[1]).pipeline("HGET hash k7", "GET k0")
 
 
