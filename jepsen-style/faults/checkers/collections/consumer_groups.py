@@ -7,13 +7,12 @@
 wait in each group. The key of an operation is `stream/group`, or `stream` if it concerns all groups.
 """
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from faults.checkers.collections.queues import DONE, WAITING, WORKING, Finding, QueueEvidence
+from faults.checkers.collections.queues import DONE, WAITING, WORKING, Finding, QueueEvidence, without_findings
 from faults.checkers.linearizability.calls import by_key, judged_by_key
-from faults.checkers.verdict import Verdict, ok, unknown
+from faults.checkers.verdict import Verdict
 from faults.history import Op
 
 POLLS_MAX = 50
@@ -30,12 +29,7 @@ def check_consumer_groups(history: Sequence[Op]) -> Verdict:
     keys = by_key(history)
     groups = {key: [*keys.get(key.partition("/")[0], ()), *ops] for key, ops in keys.items() if "/" in key}
     verdict = judged_by_key("groups", groups, lambda ops: next(_GroupEvidence(ops).findings(), None))
-    if verdict is not None:
-        return verdict
-    answered = Counter(op.op for op in history if op.ok)
-    if not answered["snapshot"]:
-        return unknown("groups", "nothing was read")
-    return ok("groups", f"no group has lost or repeated an entry of {answered['push']} additions", **answered)
+    return verdict or without_findings("groups", history, "no group has lost or repeated an entry of {} additions")
 
 
 class _GroupEvidence(QueueEvidence):

@@ -39,12 +39,17 @@ def check_queues(history: Sequence[Op]) -> Verdict:
     An element may vanish only by a pop whose reply never reached its client. `count_pop_losses` counts those.
     """
     verdict = judged_by_key("queue", by_key(history), lambda ops: next(QueueEvidence(ops).findings(), None))
-    if verdict is not None:
-        return verdict
+    return verdict or without_findings("queue", history, "the elements of {} pushes are where they belong, in order")
+
+
+def without_findings(checker: str, history: Sequence[Op], summary: str) -> Verdict:
+    """Returns the verdict on a history without violations, which is unknown unless a snapshot was read. The number of
+    pushes is put into `summary`.
+    """
     answered = Counter(op.op for op in history if op.ok)
     if not answered["snapshot"]:
-        return unknown("queue", "nothing was read")
-    return ok("queue", f"the elements of {answered['push']} pushes are where they belong, in order", **answered)
+        return unknown(checker, "nothing was read")
+    return ok(checker, summary.format(answered["push"]), **answered)
 
 
 def count_pop_losses(history: Sequence[Op]) -> dict[str, int]:
