@@ -370,8 +370,7 @@ class ReplicaReader:
 
     def namespace_name(self, namespace: int) -> str:
         """Returns the name of `namespace`, or "" if the shard does not have it."""
-        share = self._machine.namespaces.shares.get(namespace)
-        return "" if share is None else share.namespace.name
+        return self._machine.namespaces.names.get(namespace, "")
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put after the revision given for it. It also returns True if this

@@ -360,11 +360,8 @@ class CallExecutor:
             self._request(batch, CheckUnchanged([], batch.namespace, keys[:1]))
             return
         if view is None:
-            engine, now_ns, epoch = (
-                self._node.require_engine(),
-                self._gateway.clock.monotonic_ns(),
-                batch.namespaces_epoch(),
-            )
+            engine, now_ns = self._node.require_engine(), self._gateway.clock.monotonic_ns()
+            epoch = batch.namespaces_epoch()
             reader = ReplicaReader(engine, batch.shard, now_ns + batch.ahead_ns, batch.read_index, epoch)
             view = batch.begin(reader, now_ns)
         while batch.unfinished or (batch.woken_keys and batch.operations is None and self._take_woken(batch, view)):
