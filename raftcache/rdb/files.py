@@ -75,7 +75,7 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None])
 
 
 def _skip_hint(reader: RdbReader, opcode: int) -> bool:
-    """Skips what follows `opcode` if that is of no use here, and returns whether it has."""
+    """Skips the data of `opcode` if it is a hint, metadata or a module's own data. Returns False for any other opcode."""
     if opcode in _HINTS:
         for _ in range(_HINTS[opcode]):
             reader.length()

@@ -48,6 +48,7 @@ _NODE_ENTRIES_MAX: Final = 100
 _NODE_BYTES_MAX: Final = 4096
 """Redis' default limits for a node. It keeps the nodes that it loads as they are."""
 _ID: Final = Struct(">QQ")
+"""An entry's id. It repeats `stream.ID_PARTS`, because that module needs packages that the command line lacks."""
 GROUP_RECORD_BYTES: Final = 256
 """The memory of a decoded group, consumer or pending entry."""
 

@@ -5,7 +5,7 @@ Its root, which is stored with the key, is `ROOT_HEAD`, the `FieldTimes` of a ha
     [unused, seed, state, [level, top node], ...]      one pair for each tree
 
 The first field is an empty array, except in the roots from older backups. A tree with `CountedTree.insertion_order` has
-them behind its top node.
+it behind its top node.
 """
 
 from collections.abc import Iterator

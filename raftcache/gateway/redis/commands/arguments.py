@@ -107,7 +107,7 @@ def parse_at_least(argument: bytes, least: int, error: str) -> int:
 
 
 def parse_int32(argument: bytes, error: str = "") -> int:
-    """Parses a signed 32-bit integer. Raises: `CommandError`, with the text `error` if there is one."""
+    """Parses a signed 32-bit integer. Raises: `CommandError`, whose usual text a non-empty `error` replaces."""
     number = parse_integer(argument, error) if error else parse_integer(argument)
     if not -(1 << 31) <= number < 1 << 31:
         raise CommandError(error or "ERR value is out of range, value must between -2147483648 and 2147483647")

@@ -41,7 +41,7 @@ _Match = tuple[bytes, float, float]
 
 
 class _GeoSearch:
-    """One search. The methods that read its arguments raise `CommandError`."""
+    """Parses and runs one GEOSEARCH or GEORADIUS. The methods that parse raise `CommandError`."""
 
     def __init__(self, view: SlotView, key: bytes, reader: ArgumentReader) -> None:
         self.flags: set[bytes] = set()
