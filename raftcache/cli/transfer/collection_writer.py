@@ -7,11 +7,11 @@ interrupted and repeated.
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
 transfer dies. A stream always uses one, because each of its entries is a command that can fail.
 
-Only RESTORE can create consumer groups exactly, and it replaces the key. So a stream begins as the payload of its groups.
-Those come with its last part, and its entries wait in a temporary file until then.
+The parts wait in a temporary file until the last one has come. Only RESTORE can create consumer groups exactly, and it
+replaces the key, so a stream begins as the payload of the groups in its last part.
 
-A call whose outcome is unknown is repeated. That would double the elements of a list or a stream, so those are built
-again from the file.
+A call whose outcome is unknown is repeated if that is harmless. A RENAME, or an addition to a list or a stream, cannot
+be repeated, so the collection is then built again from the file.
 """
 
 import heapq
@@ -105,7 +105,7 @@ class CollectionWriter:
         self._is_created = False
         """Whether the temporary key has been written yet."""
         self._spool = SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it is closed with this object
-        """The elements of the list or stream that is being written."""
+        """The elements of the large collection that is being written."""
         weakref.finalize(self, self._spool.close)
 
     def write(self, part: CollectionPart, ttl: KeyTtl) -> None:
@@ -121,20 +121,12 @@ class CollectionWriter:
             self.flush()
             self._end_key()
             self._temporary, self._is_created = temporary_key(part.key), False
-        if not (key := self._temporary):
+        if not self._temporary:
             return
-        # A further field keeps a hash from vanishing when all its fields so far have expired.
-        keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
+        marshal.dump(part.elements, self._spool)
         try:
-            if part.type in ("list", "stream"):
-                marshal.dump(part.elements, self._spool)
-                finish = partial(self._build_from_spool, part, ttl)
-            else:
-                for elements in batches:
-                    _repeat_if_unknown(partial(self._extend, [*keep, *_add_commands(key, part.type, elements)]))
-                finish = partial(self._finish, part.key, [[b"HDEL", key, key]] if keep else [], ttl)
             if not part.more:
-                _repeat_if_unknown(finish)
+                _repeat_if_unknown(partial(self._build, part, ttl))
         except _REFUSALS as error:
             self.abandon()
             self._on_refused(part.key, error)
@@ -172,19 +164,22 @@ class CollectionWriter:
             else:
                 self._on_refused(key, error)
 
-    def _build_from_spool(self, part: CollectionPart, ttl: KeyTtl) -> None:
-        """Writes the list or stream whose last part is `part`. Each attempt has a temporary key of its own."""
+    def _build(self, part: CollectionPart, ttl: KeyTtl) -> None:
+        """Writes the collection whose last part is `part`. Each attempt has a temporary key of its own."""
         if self._is_created:
             self._run([[b"DEL", self._temporary]])
         key = self._temporary = temporary_key(part.key)
         self._is_created, elements = False, _spooled_elements(self._spool)
-        if part.type == "list":
-            for batch in batch_elements(elements):
-                self._extend(_add_commands(key, part.type, batch))
-        else:
+        # A further field keeps a hash from vanishing when all its fields so far have expired.
+        keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
+        if part.type == "stream":
             for commands in batch_elements(_stream_commands(key, elements, part.stream)):
                 self._extend(commands)
-        self._finish(part.key, [], ttl)
+        else:
+            for batch in batch_elements(elements):
+                add = partial(self._extend, [*keep, *_add_commands(key, part.type, batch)])
+                _repeat_if_unknown(add, attempts=1 if part.type == "list" else ATTEMPTS_MAX)
+        self._finish(part.key, [[b"HDEL", key, key]] if keep else [], ttl)
 
     def _extend(self, commands: list[Command]) -> None:
         """Runs `commands` on the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it is gone."""
@@ -233,8 +228,8 @@ def temporary_key(key: bytes) -> bytes:
     return next(each for each in (head + b"%x" % number for number in count()) if slot_of(each) == slot)
 
 
-def _repeat_if_unknown(write: Callable[[], None]) -> None:
-    for _ in range(ATTEMPTS_MAX - 1):
+def _repeat_if_unknown(write: Callable[[], None], attempts: int = ATTEMPTS_MAX) -> None:
+    for _ in range(attempts - 1):
         with suppress(OutcomeUnknown):
             return write()
     return write()

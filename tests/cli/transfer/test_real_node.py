@@ -234,12 +234,12 @@ def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: py
 
 @pytest.mark.slow
 def test_an_import_outlasts_lost_responses(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One write of each collection takes effect, and then its node dies. No element is doubled."""
+    """A write of each collection, and a RENAME, take effect, and then their node dies. No element is doubled."""
     space.push("l", 1200)
     space.redis("SADD s " + " ".join(map(str, range(600))))
     space.redis("XADD x 1 f v")
     lines, write = space.cli("export"), NamespaceCommands.write
-    fatal = {(b"HSET", b"value"), (b"RPUSH", b"500"), (b"SADD", b"7"), (b"XADD", b"1-0")}
+    fatal = {(b"HSET", b"value"), (b"RPUSH", b"500"), (b"SADD", b"7"), (b"RENAME", b"s"), (b"XADD", b"1-0")}
 
     def dying(self: NamespaceCommands, commands: list[list[bytes]]) -> list[Any]:
         replies = write(self, commands)

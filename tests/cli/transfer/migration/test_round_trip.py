@@ -208,7 +208,7 @@ def test_a_sentinel_is_refused(node: Node, command: str) -> None:
 def test_an_interrupt_leaves_no_temporary_key(node: Node, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     """Ctrl-C comes between the two parts of a set that is copied from database 0 to database 1."""
     call(node.port, 0, "SADD", "set", *range(600))
-    url, write = f"redis://127.0.0.1:{node.port}", collection_writer.CollectionWriter.write
+    url, write = f"redis://127.0.0.1:{node.port}", collection_writer.CollectionWriter._extend
     words = {
         "lines": ["import", "--namespace", "redis-1"],
         "import": ["import", f"{url}/0", "--namespace", "redis-1"],
@@ -222,7 +222,7 @@ def test_an_interrupt_leaves_no_temporary_key(node: Node, monkeypatch: pytest.Mo
         assert temporary.isascii()
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(collection_writer.CollectionWriter, "write", write_and_interrupt)
+    monkeypatch.setattr(collection_writer.CollectionWriter, "_extend", write_and_interrupt)
     node.run(*words[way], stdin="\n".join(lines).encode(), code=ExitCode.INTERRUPTED)
     assert {} == held(node.port, 1)
 
