@@ -280,6 +280,16 @@ def test_a_retry_shares_its_batch_with_no_call_before_or_behind_it(servers: Redi
     assert [2, 1, 1] == sizes
 
 
+def test_the_retry_of_a_woken_client_stays_out_of_the_batch_that_woke_it(servers: RedisServers) -> None:
+    """Its earlier attempt may have popped an element already."""
+    batch = batch_of(servers, True, False)
+    retry, fresh = batch.queue
+    retry.call.waiter, fresh.call.waiter = 1, 2
+    batch.woken = {(0, 1): False, (0, 2): False}
+    batch.take_attempts()
+    assert ([fresh], [retry]) == (list(batch.unfinished), list(batch.queue))
+
+
 def test_postponed_calls_keep_their_order(servers: RedisServers) -> None:
     """They return to the queue before the calls that the batch has not taken."""
     batch = batch_of(servers, False, False, True)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
 from raftcache.ids import ShardId
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import SEEDS, Comparison, SideEffects
@@ -186,6 +187,16 @@ def test_the_flags_choose_the_events_of_both_kinds_of_channels() -> None:
     subscriber = subscribed(servers, "KEl")
     servers.connect(servers.nodes[1]).pipeline("SET a 1", "RPUSH b 1", "DEL b")
     assert "rpush b, b rpush" == events_of(subscriber)
+
+
+def test_a_delayed_message_does_not_bring_back_older_flags() -> None:
+    """A node learns the flags from the metadata and from the node that has set them, in any order."""
+    servers = RedisServers(1, kind="pinned")
+    subscriber = subscribed(servers)
+    env = servers.by_node[servers.nodes[1]].env
+    env.rpc.call_all(env.node.require_engine().metadata.nodes, ADOPT_EVENT_FLAGS, (0, 0), lambda _: None)
+    servers.connect(servers.nodes[1]).call("SET a 1")
+    assert "set a" == events_of(subscriber)
 
 
 def test_the_pattern_star_gets_only_the_events_of_readable_keys() -> None:
