@@ -28,9 +28,10 @@ sys.path.insert(0, str(Path(__file__).parent))  # hatchling loads this file by i
 
 import spell_out
 
-COMPILER_FLAGS = ("-fno-plt", "-fvisibility=hidden")
+COMPILER_FLAGS = ("-fno-plt", "-fvisibility=hidden", "-ffp-contract=off")
 """Extra flags for the C compiler. The first saves a jump in each call into the interpreter's library. The second lets
-compiled functions call each other directly, and be inlined.
+compiled functions call each other directly, and be inlined. The third rounds each product of floats as the interpreter
+does, also on processors that can multiply and add in one step.
 """
 
 MODULE_SOURCES = "__native_raftcache*.c"
