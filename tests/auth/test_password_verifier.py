@@ -124,6 +124,7 @@ def fill_host(bench: Bench) -> None:
         assert "waits" == bench.begin(GUESSER, f"nobody{number // ATTEMPTS_WAITING_MAX}", b"guess %d" % number)
 
 
+@pytest.mark.slow
 def test_host_at_its_limit_gets_no_free_guesses(bench: Bench) -> None:
     """If its wrong guesses were refused uncounted, it could try any number until one is answered with a quick yes."""
     bench.delay_ns(OTHER, "ada")
@@ -133,6 +134,7 @@ def test_host_at_its_limit_gets_no_free_guesses(bench: Bench) -> None:
     assert "refused" == bench.begin(GUESSER, "ada")
 
 
+@pytest.mark.slow
 def test_host_at_its_limit_locks_out_no_other_user(bench: Bench) -> None:
     """A neighbour behind the same proxy signs in, even if this node has never seen its password."""
     fill_host(bench)

@@ -2,6 +2,7 @@
 
 from itertools import product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ KEYS = sorted(bytes(key) for length in range(4) for key in product(ALPHABET, rep
 short_keys = st.lists(st.sampled_from((0x00, 0x01, 0xFE, 0xFF)), max_size=2).map(bytes)
 
 
+@pytest.mark.slow
 @given(st.lists(short_keys, max_size=5), short_keys, st.none() | short_keys)
 def test_prefix_set_agrees_with_startswith(prefixes: list[bytes], lo: bytes, hi: bytes | None) -> None:
     """Membership, intersection and coverage are exact, also for nested and adjacent prefixes and those ending in 0xff."""

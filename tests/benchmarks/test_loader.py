@@ -45,6 +45,7 @@ def requests(count: int) -> Iterator[tuple[int, bytes]]:
     return ((0, framed(b"%d" % number)) for number in range(count))
 
 
+@pytest.mark.slow
 def test_a_closed_loop_ends_with_its_requests(address: str) -> None:
     """A closed loop ends when all its requests have a response and a latency."""
     result = run_unary([address], ECHO, requests(50), outstanding=8, seconds=60.0, keep_responses=3)

@@ -12,6 +12,7 @@ from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.model_cluster import ModelCluster, in_three_zones
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["zone", "rack", "host"])
 @pytest.mark.parametrize("values", ["a", "ab", "abc"])
 def test_the_first_labels_move_nothing(label: str, values: str) -> None:

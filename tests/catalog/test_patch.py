@@ -87,6 +87,7 @@ def test_metadata_that_found_the_disk_full_is_saved_later() -> None:
     node.nodes.until(lambda: last == read_metadata(node.disk, DATA), "the metadata to be saved", ticks=20)
 
 
+@pytest.mark.slow
 def test_change_moves_few_bytes() -> None:
     """A small change is read, written, pushed and saved without transferring the whole metadata."""
     nodes = InProcessCluster(4)  # of which the last has no replica of the catalog

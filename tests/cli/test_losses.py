@@ -32,6 +32,7 @@ def changes(admin: FakeAdmin) -> int:
     return sum(not (getattr(each, "dry_run", False) or "List" in type(each).__name__) for each in admin.changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "loss"),
     [
@@ -79,6 +80,7 @@ def test_a_harmless_change_asks_nothing(run: Run, command: str) -> None:
     assert ExitCode.OK == run(*command.split()).exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "command"),
     [

@@ -7,6 +7,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [

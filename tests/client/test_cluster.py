@@ -94,6 +94,7 @@ async def test_transactions_take_one_branch(rc: Any, name: str) -> None:
         await rc.txn(then=[ops.put("a", b"1"), ops.put("b", b"1")])
 
 
+@pytest.mark.slow
 async def test_bad_requests_are_told_apart(rc: Any) -> None:
     """Each bad request raises its own error class, names the limit, and has no effect."""
     with pytest.raises(KeyTooLong) as raised:

@@ -21,6 +21,7 @@ def test_the_defaults_break_no_rule() -> None:
     assert [] == list(violations(Config()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "path"),
     [

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.ids import CATALOG_SHARD
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
@@ -13,6 +15,7 @@ def running(nodes: InProcessCluster) -> list[int]:
     return [node.node for node in nodes if node.engine.controller.parts is not None]
 
 
+@pytest.mark.slow
 def test_parts_run_on_the_catalogs_leader_only() -> None:
     """Only the catalog's leader runs the controller's parts, and it runs them for its current term."""
     nodes = InProcessCluster()

@@ -221,6 +221,7 @@ def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, t
     assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
 
 
+@pytest.mark.slow
 def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
     """A drain stays open, and is later reported as stalled, while no other voter accepts the leadership."""
     nodes = cluster()
@@ -292,6 +293,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
     assert "done" == ended(nodes).state
 
 
+@pytest.mark.slow
 def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """A removal fails if another voter has died since it began, because the remaining voters would have no majority."""
     nodes = cluster()
@@ -307,6 +309,7 @@ def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     assert ("done", {1, 2, 4}) == (ended(nodes).state, voters(nodes[FIRST]))
 
 
+@pytest.mark.slow
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     """A voter stays until its successor has its snapshot, while snapshots share a changeable rate limit and the job
     says why it waits.
@@ -324,6 +327,7 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.jobs.steps(job))]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_build_that_drops_a_leaving_voter_early_is_caught() -> None:
     """`test_no_voter_leaves_before_its_successor_is_filled` fails for a build that promotes an empty learner."""
@@ -364,6 +368,7 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
         transforms[-1](asked.engine.metadata)
 
 
+@pytest.mark.slow
 def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
     """A drain is not done until the node has received the metadata that drains it."""
     nodes = cluster()

@@ -61,6 +61,7 @@ def release(nodes: InProcessCluster) -> None:
         nodes.held_snapshots.pop()()
 
 
+@pytest.mark.slow
 def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: InProcessCluster) -> None:
     """An empty node with a member's name and address replaces that member, and gets replicas with new ids."""
     first_unused = nodes[1].engine.metadata.next_replica
@@ -81,6 +82,7 @@ def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, na
     assert ["n3"] == [event["member"] for event in nodes[1].observer.of("address_taken")]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_build_that_takes_any_stranger_is_caught(nodes: InProcessCluster) -> None:
     """`test_stranger_at_a_members_address_is_left_alone` fails for a build that accepts any node as a successor."""
@@ -104,6 +106,7 @@ def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
     assert (1, False) == (nodes[1].engine.metadata.epoch, nodes[1].leads())
 
 
+@pytest.mark.slow
 def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
     """If the catalog's leader dies before inviting a successor, the next leader sends the invitation."""
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
@@ -115,6 +118,7 @@ def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
     until_members(nodes, nodes[1], nodes[2], new)
 
 
+@pytest.mark.slow
 def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessCluster) -> None:
     """A successor that missed its invitation is invited again, even if the replacement job has already ended."""
     healed = nodes.add()
@@ -176,6 +180,7 @@ def test_one_call_replaces_a_node_with_many_shards() -> None:
     assert all({1, 2, 4} == voters(new, shard) for shard in new.engine.metadata.shards)
 
 
+@pytest.mark.slow
 def test_running_leader_is_replaced(nodes: InProcessCluster) -> None:
     """A running node that leads the catalog can be replaced."""
     new = nodes.add()
@@ -192,6 +197,7 @@ def test_working_member_is_replaced_only_by_force(nodes: InProcessCluster) -> No
     assert 1 == nodes[1].engine.metadata.epoch
 
 
+@pytest.mark.slow
 def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
     """A member that holds replicas is refused as a successor, even if it shares no shard with the lost node."""
     lost = nodes.add()
@@ -236,6 +242,7 @@ def test_member_of_another_cluster_is_no_successor(nodes: InProcessCluster) -> N
         replace_node(metadata, old=nodes[3].node, new=found, origin=OPERATOR, now_ms=0)
 
 
+@pytest.mark.slow
 def test_wiped_node_is_not_ready_before_it_votes_again(nodes: InProcessCluster) -> None:
     """A wiped node is not ready until its replicas vote again, so that Kubernetes does not stop the next pod."""
     new = empty_node(nodes, at=nodes[3])

@@ -24,6 +24,7 @@ def limited(shards: int) -> InProcessCluster:
     return nodes
 
 
+@pytest.mark.slow
 def test_round_in_many_steps_reaches_every_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     """A round that pauses after each namespace and each shard still divides the whole limit."""
     monkeypatch.setattr(quota_allocator, "HOLDINGS_PER_STEP", 1)
@@ -52,6 +53,7 @@ def test_a_split_during_the_first_round_gives_out_no_more_than_the_limit(all_rep
         assert limit == sum(after[:2] + before[1:])
 
 
+@pytest.mark.slow
 def test_only_a_change_of_namespaces_cuts_the_pause_short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other changes of the metadata, such as those of moving replicas, begin no round before it is due."""
     nodes = limited(2)

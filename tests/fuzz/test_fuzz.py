@@ -38,6 +38,7 @@ def test_the_corpus_finds_nothing(target: str) -> None:
         TARGETS[target].run(data)
 
 
+@pytest.mark.slow
 def test_mutated_frames_stay_frames() -> None:
     """Most of what the mutator makes is whole frames, of all kinds; a fuzzer of raw bytes would hardly get beyond the first."""
     data, whole, kinds = b"\1\0\0", 0, set()

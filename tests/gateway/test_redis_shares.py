@@ -19,6 +19,7 @@ def limited(servers: RedisServers, **limits: int) -> ClientLimiter:
     return limiter
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("last", ["STRLEN a", "INCR n"], ids=["reads", "writes"])
 def test_calls_that_grow_wait_for_memory_and_take_effect_once(last: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,6 +63,7 @@ class SlowReader(Wire):
         self.connection.resume_writing()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["GET k", "GETRANGE k 0 -1"])
 @pytest.mark.parametrize("forwarded", [False, True])
 def test_large_replies_wait_until_earlier_ones_are_read(command: str, forwarded: bool) -> None:

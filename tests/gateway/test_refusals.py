@@ -15,6 +15,7 @@ SMALL = LimitsSection(value_bytes_max=1_000, batch_reply_bytes_max=2_000)
 HALF = bytes(600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "expected"),
     [

@@ -72,6 +72,7 @@ class Shard:
         return replica.machine.clock_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [-DAY_MS, -1, DAY_MS], ids=["a day back", "a moment back", "a day ahead"])
 def test_shard_time_runs_on_when_the_leaders_clock_is_set(jump_ms: int) -> None:
     """Within a term, shard time follows the leader's monotonic clock, whichever way the wall clock jumps."""

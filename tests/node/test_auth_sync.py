@@ -81,6 +81,7 @@ def test_switching_on_refuses_only_strangers() -> None:
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
 
 
+@pytest.mark.slow
 def test_revocation_holds_within_two_seconds_though_no_push_arrives() -> None:
     """The node's own reads of the catalog bring it."""
     cluster = Cluster()
@@ -141,6 +142,7 @@ def test_grace_period_counts_from_the_start_of_a_read() -> None:
     assert 1000 * NS_PER_MS == cluster.sync.unconfirmed_ns()
 
 
+@pytest.mark.slow
 def test_node_that_was_away_during_a_revocation_never_admits_the_user() -> None:
     """It starts with the old table from its disk, and gets no grace period."""
     cluster = Cluster()
@@ -153,6 +155,7 @@ def test_node_that_was_away_during_a_revocation_never_admits_the_user() -> None:
     assert "UNAUTHENTICATED" == cluster.outcome()
 
 
+@pytest.mark.slow
 def test_node_that_was_away_when_access_control_was_switched_on_learns_it_before_it_serves() -> None:
     """Its own disk says that access control is off, so it asks its peers."""
     cluster = Cluster()
@@ -245,6 +248,7 @@ def test_an_empty_node_does_not_call_valid_credentials_wrong() -> None:
     assert "ok" == cluster.outcome()
 
 
+@pytest.mark.slow
 def test_node_that_refuses_all_users_fails_the_health_check() -> None:
     """It reaches the shards, but load balancers must avoid it until the catalog has confirmed its users."""
     cluster = Cluster()

@@ -61,6 +61,7 @@ def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
     assert "nothing to do" in raise_level(nodes, 2)
 
 
+@pytest.mark.slow
 def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
     """A node that is down blocks raising the feature level and is named, and the others can still be downgraded."""
     nodes.away(nodes[3])
@@ -72,6 +73,7 @@ def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
     assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
+@pytest.mark.slow
 def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raising the feature level waits for a node that has just started and is not connected yet."""
     refusals = iter([Unavailable("connection refused")] * 3)
@@ -86,6 +88,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
     assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
+@pytest.mark.slow
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """The feature level is not raised if a node cannot record it, because of a full disk or an older release."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3

@@ -62,6 +62,7 @@ def keep_metadata_from(node: InProcessNode, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(node.engine.metadata_cache, "adopt", lambda document: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pinned", "sharded"])
 def test_a_node_that_missed_a_conversion_never_uses_the_original(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each way in which a Redis command travels is refused under the old mapping, and repeated under the new one."""
@@ -106,6 +107,7 @@ def test_an_outdated_command_is_not_committed_along_with_current_ones(monkeypatc
     assert ([b"b"], 2) == (scene.wire.call("HKEYS h"), wires[0].call("HLEN h"))
 
 
+@pytest.mark.slow
 def test_keys_that_is_retried_after_a_conversion_lists_the_new_database() -> None:
     """It has looked the database up before the conversion, and its node has the new mapping at the retry."""
     scene = Scene()
@@ -121,6 +123,7 @@ def test_keys_that_is_retried_after_a_conversion_lists_the_new_database() -> Non
     assert [[b"price"]] == wire.replies(1)
 
 
+@pytest.mark.slow
 def test_a_range_delete_spares_the_original_of_a_conversion() -> None:
     """It has listed the keys before the conversion, and its node has the new mapping when it deletes them."""
     scene, sink, listed = Scene(), CollectingSink(), []
@@ -237,6 +240,7 @@ def test_merged_puts_keep_their_epoch_when_they_are_repeated_singly() -> None:
     assert {scene.third.engine.metadata.namespaces.epoch} == set(epochs)
 
 
+@pytest.mark.slow
 def test_outdated_and_current_writes_are_judged_apart() -> None:
     """Writes to one number that wait for the same entry keep their own epochs."""
     scene = Scene()
@@ -290,6 +294,7 @@ def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> 
     assert b"new" == scene.wire.call("GET price")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "command"), [(b"{foo}", "PING"), (b"{bar}", "FLUSHDB")])
 def test_a_conversion_is_refused_while_a_write_may_be_retried(key: bytes, command: str) -> None:
     """The copy would hold the write's effect, in a shard that lacks its idempotency key."""
@@ -327,6 +332,7 @@ def test_fencing_tokens_keep_rising_when_a_name_moves_to_another_shard(change: s
     assert new.claim // SLOT_COUNT > old.claim // SLOT_COUNT
 
 
+@pytest.mark.slow
 def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:
     """That copy may be unfinished."""
     scene = Scene()
@@ -352,6 +358,7 @@ def test_a_name_stays_while_a_shard_still_serves_it(
     assert before == scene.catalog.engine.metadata.namespaces.by_name
 
 
+@pytest.mark.slow
 def test_a_suspension_ends_if_nobody_finishes_the_change() -> None:
     """Requests wait while the namespace is suspended, and are served once the catalog's leader has resumed it."""
     scene = Scene()
@@ -368,6 +375,7 @@ def test_a_suspension_ends_if_nobody_finishes_the_change() -> None:
     assert [b"old"] == wire.replies(1)
 
 
+@pytest.mark.slow
 def test_a_flush_needs_no_link_between_the_leaders_of_catalog_and_shard() -> None:
     """The shard's leader learns the new number from the third node, whichever node makes the flush."""
     scene = Scene()

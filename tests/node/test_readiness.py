@@ -84,6 +84,7 @@ def test_only_the_node_that_is_cut_off_stops_serving(has_replicas: bool) -> None
     assert serves(alone)
 
 
+@pytest.mark.slow
 def test_a_minority_stops_serving_although_it_has_the_quorum_of_a_shard() -> None:
     """Each side of the partition lacks some shards, and clients are sent to the larger one."""
     nodes = InProcessCluster(5, shards=3)
@@ -95,6 +96,7 @@ def test_a_minority_stops_serving_although_it_has_the_quorum_of_a_shard() -> Non
     assert majority == [node for node in nodes if serves(node)]
 
 
+@pytest.mark.slow
 def test_a_decommissioned_node_stops_serving() -> None:
     """A node that has left the cluster fails the health check although it still reaches the others."""
     nodes = InProcessCluster(3)

@@ -382,6 +382,7 @@ def test_every_log_of_figure_7_converges(follower_log: tuple[int, ...], pre_vote
     cluster.assert_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("candidate", "wins"),
     [("a", True), ("b", False), ("c", True), ("d", True), ("e", False), ("f", False), ("leader", True)],

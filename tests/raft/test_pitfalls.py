@@ -51,6 +51,7 @@ def removing(*voters: int) -> ConfigurationChange:
 # --- Membership ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("voters", "first", "second"),
     [(4, adding(5), removing(2)), (4, adding(5), adding(6)), (4, removing(1), removing(2))],
@@ -218,6 +219,7 @@ def test_pitfall_07_removed_leader_does_not_count_itself() -> None:
 # --- Elections ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_pitfall_08_isolated_follower_does_not_raise_the_term() -> None:
     """A follower that returns after thirty election timeouts of isolation does not change the term."""
     cluster = Cluster(3)
@@ -230,6 +232,7 @@ def test_pitfall_08_isolated_follower_does_not_raise_the_term() -> None:
     assert [(shell.id, shell.raft.term) for shell in cluster.leaders()] == [(1, 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pre_votes", list(itertools.product([True, False], repeat=2)), ids=str)
 def test_pitfall_09_lower_term_and_longer_log_against_higher_term(pre_votes: Sequence[bool]) -> None:
     """Of two survivors one has the log and the other the term: they elect within ten timeouts, whatever their settings."""

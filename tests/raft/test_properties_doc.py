@@ -159,6 +159,7 @@ def test_every_pitfall_test_is_listed_under_its_number() -> None:
         assert f"::{name}`" in here[number], f"{name} is not in row {number}"
 
 
+@pytest.mark.slow
 def test_every_theme_test_is_listed() -> None:
     """Every test of the core's theme files is named in the document."""
     named = {name for _, name in TEST_NAME.findall(DOCUMENT.read_text())}

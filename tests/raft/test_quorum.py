@@ -26,6 +26,7 @@ def naive_index(acknowledged: Sequence[int]) -> int:
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(200))
 @given(INDEXES)
 def test_majority_index_is_what_more_than_half_have_reached(acknowledged: list[int]) -> None:
@@ -40,6 +41,7 @@ def test_joint_index_needs_both_halves(incoming: list[int], outgoing: list[int])
     assert majority_index(incoming) == joint_index(incoming, [])
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(200))
 @given(VOTERS, VOTES)
 def test_election_is_decided_exactly_when_the_missing_votes_cannot_change_it(

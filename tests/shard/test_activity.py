@@ -19,6 +19,7 @@ def exported(nodes: InProcessCluster, namespace: str, *fields: str) -> list[int]
     return [sum(getattr(each, field) for each in samples) for field in fields]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pinned", "sharded"])
 def test_redis_reads_count_once_and_writes_do_not(kind: str) -> None:
     """A leader reads a key for HSET too, and only once for a batch of HGETs. Neither shows in the hit ratio."""

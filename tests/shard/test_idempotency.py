@@ -37,6 +37,7 @@ def test_one_key_at_all_nodes_at_once(nodes: InProcessCluster) -> None:
     assert [1] * 6 == [each.result.revision for each in attempts]
 
 
+@pytest.mark.slow
 def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) -> None:
     """They are still found in the store."""
     put = Put(b"hot", bytes(SEGMENT_BYTES), return_previous=True)
@@ -47,6 +48,7 @@ def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) ->
     assert first[1] == nodes.ask(nodes[1], put, idempotency=token(1)).result
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_segments_wait_for_a_running_write_back(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica goes on applying while earlier segments wait for the disk."""
@@ -104,6 +106,7 @@ def test_a_put_does_not_join_the_run_of_a_session(nodes: InProcessCluster) -> No
     assert [3, 3] == [nodes.put(nodes[1], b"c", idempotency=token(1)).result.revision for _ in range(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", list(permutations(["stamp", "token", "neither"], 2)), ids="-".join)
 def test_neighbouring_puts_keep_their_own_stamp_or_token(nodes: InProcessCluster, kinds: tuple[str, str]) -> None:
     """Only a put with neither is applied again when it is retried."""
@@ -133,6 +136,7 @@ def test_a_write_is_not_proposed_after_its_deadline(nodes: InProcessCluster) -> 
     assert nodes.get(nodes[1], b"n").result.entry is None
 
 
+@pytest.mark.slow
 def test_a_full_disk_still_gives_a_retry_its_result(nodes: InProcessCluster) -> None:
     """Only new keys are refused."""
     increment(nodes, nodes[1], 1)
@@ -178,6 +182,7 @@ def assert_another_user_has_room(nodes: InProcessCluster) -> None:
         assert nodes.ask(nodes[1], put, idempotency=token(number, user=9)).result.succeeded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[b"a"], [b"a", b"b", b"c", b"d"]], ids=["one shard", "all shards"])
 def test_large_results_take_a_small_part_of_a_small_disk(keys: list[bytes]) -> None:
     """They leave room for other users, and for the same user's small ones."""
@@ -187,11 +192,13 @@ def test_large_results_take_a_small_part_of_a_small_disk(keys: list[bytes]) -> N
     assert_another_user_has_room(nodes)
 
 
+@pytest.mark.slow
 def test_many_users_cannot_exceed_twice_the_budget() -> None:
     """Each of them is within its reserve before its one large result."""
     assert 900_000 < fill_small_disk(InProcessCluster(memtable_bytes=64 << 10), [b"a"], 30, 100_000) < 1_200_000
 
 
+@pytest.mark.slow
 def test_the_copies_of_splits_stop_only_the_user_who_has_many_keys() -> None:
     """Three copies exceed the node's budget. That user's retries still get their results."""
     nodes = SplitCluster(memtable_bytes=64 << 10)
@@ -234,6 +241,7 @@ def test_a_run_of_puts_loads_the_last_segment_in_the_background(nodes: InProcess
         assert 4 == nodes.put(nodes[1], b"k", idempotency=token(4)).result.revision
 
 
+@pytest.mark.slow
 def test_a_full_disk_refuses_a_retry_until_its_cold_result_is_loaded(nodes: InProcessCluster) -> None:
     """The replica neither waits for the disk nor stops."""
     increment(nodes, nodes[1], 1)

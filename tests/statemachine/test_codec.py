@@ -84,6 +84,7 @@ def test_puts_by_column_round_trip() -> None:
     assert [slot_of(b"a"), slot_of(b"bb")] == [command.slot for command in run.commands()]
 
 
+@pytest.mark.slow
 @given(OPERATIONS)
 def test_an_operation_round_trips(operation: Operation) -> None:
     """Every read and write operation decodes to what was encoded."""
@@ -141,6 +142,7 @@ def test_damaged_batches_are_refused_or_are_other_batches(commands: list[Command
     assert len(commands_in(data)) == len(commands_in(encode_batch(decoded, proposed_ms=proposed_ms)))
 
 
+@pytest.mark.slow
 @given(OPERATIONS, st.data())
 def test_damaged_operations_are_refused_or_are_other_operations(operation: Operation, draw: st.DataObject) -> None:
     """A damaged operation is refused, or decodes to one that round-trips."""
@@ -152,6 +154,7 @@ def test_damaged_operations_are_refused_or_are_other_operations(operation: Opera
     assert decoded == decode_operation(encode_operation(decoded))
 
 
+@pytest.mark.slow
 @given(RESULTS, st.data())
 def test_damaged_results_raise_nothing_unexpected(result: Result, draw: st.DataObject) -> None:
     """Decoding a damaged result raises nothing but `MalformedBytes` or `UnsupportedVersion`."""
@@ -233,6 +236,7 @@ def error_classes() -> list[type[RaftCacheError]]:
     return [each for each in found if each is not errors.TooLarge]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", error_classes())
 def test_errors_travel_between_nodes(kind: type[RaftCacheError]) -> None:
     """Class, message and metadata of every error survive."""

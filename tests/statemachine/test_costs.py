@@ -32,6 +32,7 @@ def test_a_request_costs_at_least_its_encoding(operation: Operation) -> None:
     assert len(encode_operation(operation)) <= operation.request_bytes()
 
 
+@pytest.mark.slow
 @given(COMMANDS)
 def test_a_command_costs_at_least_what_it_adds_to_an_entry(command: Command) -> None:
     """`request_bytes` of a command is at least the size of an entry that holds only that command."""

@@ -31,6 +31,7 @@ def class_name(text: str) -> str:
     return text.partition("(")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hexed", "text"), GOLDEN, ids=[class_name(text) for _, text in GOLDEN])
 def test_the_bytes_of_each_class_are_unchanged(hexed: str, text: str) -> None:
     """Neither a moved field nor another msgspec release changes what logs hold and replicas hash without notice."""

@@ -86,6 +86,7 @@ def test_flushes_and_restarts_leave_no_trace(seed: int) -> None:
     assert expected == amount(log, flush_every=0, reload_every=1)
 
 
+@pytest.mark.slow
 def test_the_sample_log_covers_results_and_refusals() -> None:
     """The sample log produces each main kind of result and refusal at least twice."""
     shard = Shard()

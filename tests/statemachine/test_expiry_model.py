@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -192,6 +193,7 @@ TestExpiring = Expiring.TestCase
 TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
 
 
+@pytest.mark.slow
 def test_expiry_index_is_complete_after_a_load() -> None:
     """The loaded keys and the later writes are in one order."""
     shard, keys = Shard(), [b"%05d" % number for number in range(2 * STEP_RECORDS)]

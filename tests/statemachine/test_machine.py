@@ -93,6 +93,7 @@ def test_a_put_returns_what_was_there_if_asked(shard: Shard) -> None:
     assert WriteResult(2, True, entry(b"a", b"1", version=1, create=1, mod=1)) == result  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("condition", "on_present", "on_absent"),
     [
@@ -267,6 +268,7 @@ def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypat
 # --- What may not be -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "reason"),
     [
@@ -572,6 +574,7 @@ def test_no_write_passes_over_a_damaged_record(shard: Shard, operation: Operatio
             use()
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_of_a_record_is_noticed_by_reads(shard: Shard) -> None:
     """Gets and scans raise `Corruption` for every flipped bit of a record, and for a truncated, empty or misplaced
     one.

@@ -51,6 +51,7 @@ def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
     audit_all(shard.machine, write)
 
 
+@pytest.mark.slow
 def test_state_that_was_just_loaded_is_sound_and_compares_equal() -> None:
     """A freshly loaded state passes the scrub and has the same table hashes as a running one (compare etcd#15919)."""
     running, restarted = filled(), filled()

@@ -170,6 +170,7 @@ def test_pages_go_with_their_collection() -> None:
     assert 0 == upper.machine.record_count
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(25))
 @given(st.integers(0, 12), st.integers(0, 12), st.integers(0, 40), st.integers(1, SLOT_COUNT - 1))
 def test_shares_of_the_children_never_exceed_the_parents(low: int, high: int, keys_max: int, at: int) -> None:

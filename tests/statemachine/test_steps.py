@@ -101,6 +101,7 @@ def test_small_puts_over_large_values_pause_after_each(numbered: bool) -> None:
     shard.assert_verified()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "write",
     [

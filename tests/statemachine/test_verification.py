@@ -172,6 +172,7 @@ def test_a_page_of_hashes_is_its_slots_one_after_the_other(shard: Shard) -> None
         assert expected == unseal(key, record)
 
 
+@pytest.mark.slow
 def test_slot_hashes_add_up_to_the_shards(shard: Shard) -> None:
     """The counts and hashes of all slots add up to those of the shard."""
     slots = [shard.machine._keys.hashes.of(Slot(slot)) for slot in range(16384)]

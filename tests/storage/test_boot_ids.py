@@ -39,6 +39,7 @@ def test_directory_knows_every_boot_id_of_its_own() -> None:
     assert len({boot_id for boot_id, _, _ in seen}) == len(seen)
 
 
+@pytest.mark.slow
 def test_crash_loop_does_not_push_out_the_boot_id_that_others_remember(monkeypatch: pytest.MonkeyPatch) -> None:
     """A long crash loop does not push the boot id that peers remember out of the history, so the node is not taken for
     a copy.

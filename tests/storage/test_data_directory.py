@@ -124,6 +124,7 @@ def test_a_lost_identity_does_not_become_a_new_one(place: tuple[Disk, str]) -> N
         open_directory(place, 42)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bit", [0x10, 0x01], ids=["no JSON any more", "another digit"])
 def test_a_damaged_identity_is_refused(place: tuple[Disk, str], bit: int) -> None:
     """Every changed byte of the identity file is noticed, even if the file still parses."""

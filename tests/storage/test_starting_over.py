@@ -45,6 +45,7 @@ def disk() -> SimulatedDisk:
     return SimulatedDisk(Random(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flipped", "empty", "gone", "old"])
 @pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, BOOT_IDS, BOOT_IDS + MIRROR])
 def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, name: str, damage: str) -> None:

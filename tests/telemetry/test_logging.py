@@ -132,6 +132,7 @@ def test_suppressed_repeats_are_written_at_the_end() -> None:
     assert ("peer_refused", 3) == (log.lines()[-1]["event"], log.lines()[-1]["suppressed"])
 
 
+@pytest.mark.slow
 def test_the_memory_of_repeats_is_bounded() -> None:
     """The record of repeats stays bounded however many different events repeat."""
     log = Log()

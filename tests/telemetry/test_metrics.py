@@ -146,6 +146,7 @@ def test_the_registry_knows_what_is_tallied() -> None:
 BOUNDS = (0.25, 1.0, 4.0)
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.sampled_from(BOUNDS), st.floats(0, 10, allow_subnormal=False)), max_size=50))
 def test_a_tally_says_what_the_librarys_histogram_says(amounts: list[float]) -> None:
     """Bounds belong to their buckets, and what is beyond the last is counted too."""

@@ -89,6 +89,7 @@ def test_impossible_message_is_refused(message: Message, why: str) -> None:
         decode_section(SECTION.encode([(ShardId(1), message)]))
 
 
+@pytest.mark.slow
 @given(sections, st.data())
 def test_cut_section_is_refused(section: list[tuple[ShardId, Message]], data: st.DataObject) -> None:
     """A section that ends early, at whatever byte, is refused as a whole."""
@@ -105,6 +106,7 @@ def test_trailing_bytes_are_refused(section: list[tuple[ShardId, Message]], more
         decode_section(encode(*section) + more)
 
 
+@pytest.mark.slow
 @given(sections, st.data())
 def test_damaged_section_decodes_to_something_or_is_refused(
     section: list[tuple[ShardId, Message]], data: st.DataObject

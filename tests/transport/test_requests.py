@@ -70,6 +70,7 @@ async def test_each_request_gets_its_own_response() -> None:
         assert responses == {number: b"re %d" % number for number in range(20)}
 
 
+@pytest.mark.slow
 async def test_urgent_request_and_its_response_overtake_large_ones() -> None:
     """On a slow link, a lease would otherwise end while a large value is sent."""
     async with rig() as net:

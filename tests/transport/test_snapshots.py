@@ -32,6 +32,7 @@ async def one_and_receiver(net: Rig, receiver: Receiver) -> tuple[Node, Node]:
     return await net.node(1), await net.node(2, begin_snapshot=receiver.begin)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, 5 * MIB + 17])
 async def test_snapshot_arrives_whole(size: int) -> None:
     """A snapshot's bytes arrive complete, with its sender, shard, message and size."""
@@ -174,6 +175,7 @@ async def test_receiver_that_dies_midway_is_a_failure() -> None:
         assert not await transfer(one, Source(bytes(4 * MIB)))
 
 
+@pytest.mark.slow
 async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transfer fails cleanly whenever its connection breaks, although uvloop raises `RuntimeError` on a write after
     closing.
@@ -233,6 +235,7 @@ async def test_sender_that_goes_silent_is_cut_off() -> None:
 GOOD_END = (0).to_bytes(4, "little")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "frames",
     [

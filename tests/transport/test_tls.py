@@ -78,6 +78,7 @@ async def refused_by(two: Node) -> tuple[str, str]:
     return str(fields.get("certificate")), str(fields["error"])
 
 
+@pytest.mark.slow
 async def test_nodes_with_certificates_of_one_authority_talk(directory: Path) -> None:
     """Nodes with certificates from one authority exchange messages, requests and snapshots over TLS 1.3."""
     receiver = Receiver()
@@ -104,6 +105,7 @@ async def test_node_of_another_authority_is_refused(directory: Path, strangers: 
         assert two.messages == []
 
 
+@pytest.mark.slow
 async def test_stranger_that_trusts_us_is_refused_all_the_same(directory: Path, strangers: Path) -> None:
     """A node with a certificate from another authority is refused, even if it trusts this cluster's authority."""
     async with rig() as net:
@@ -133,6 +135,7 @@ async def test_dialer_without_certificate_is_refused(directory: Path) -> None:
         assert two.messages == []
 
 
+@pytest.mark.slow
 async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -> None:
     """The peer port refuses a client's certificate, although it is from the right authority."""
     async with rig() as net:
@@ -173,6 +176,7 @@ async def test_client_certificate_of_a_shared_authority_does_not_open_the_peer_p
         await greet(await net.node(3, replace(FAST, node_names=names), tls=tls), two)
 
 
+@pytest.mark.slow
 async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Path, tmp_path: Path) -> None:
     """A certificate with an explicit `CA:FALSE`, which OpenSSL accepts and strict DER forbids, does not crash the
     dialer.
@@ -226,6 +230,7 @@ async def test_tls_dialer_at_a_plain_port_is_refused(directory: Path) -> None:
         assert "one side speaks TLS and the other does not" in two.reported("peer_refused")[0]
 
 
+@pytest.mark.slow
 async def test_snapshot_sender_checks_certificates_too(directory: Path, strangers: Path) -> None:
     """A snapshot is not sent to a node whose certificate is not trusted."""
 

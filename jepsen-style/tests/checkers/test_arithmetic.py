@@ -41,6 +41,7 @@ def read(value: Json, start: int, end: int) -> Op:
 # --- Counter ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(seeds, shapes)
 def test_right_counters_pass(seed: int, shape: Shape) -> None:
     """Correct counter histories pass, whichever responses were lost."""

@@ -114,6 +114,7 @@ def test_a_correct_history_passes(history: list[Op]) -> None:
     assert verdict.ok, verdict.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "reason"),
     [

@@ -48,6 +48,7 @@ def as_user(name: str, password: str) -> dict[str, str]:
     return {"RAFTCACHE_USER": name, "RAFTCACHE_PASSWORD": password.strip()}
 
 
+@pytest.mark.slow
 def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: AuthCluster) -> None:
     """The options become grants, also with a prefix that is not text, and tables and JSON show them."""
     command("auth role create shop --read --write --db 2 --prefix shop: --channels news --scripts --cache")
@@ -72,6 +73,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
     assert [] == json.loads(command("auth user show web -o json").stdout)["roles"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
@@ -148,6 +150,7 @@ def test_generated_password_is_printed_alone_and_rotated(command: Command, clust
     command("auth whoami", env=as_user("web", "chosen by web"))
 
 
+@pytest.mark.slow
 def test_token_is_shown_once(
     command: Command, cluster: AuthCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +198,7 @@ def test_hidden_statistics_are_not_shown_as_zero(command: Command, cluster: Auth
     assert "privilege monitor" in shown.stderr
 
 
+@pytest.mark.slow
 def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes the cluster, finds it again by the admin's password alone, and does not pass an open one for closed."""
     cluster = AuthCluster(monkeypatch, init=False)

@@ -112,6 +112,7 @@ def test_a_block_of_small_keys_fills_several_requests(tmp_path: Path) -> None:
     assert REQUEST_KEYS_MAX + 1 == len(restored(archive))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("later", "named"),
     [

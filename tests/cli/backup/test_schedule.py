@@ -147,6 +147,7 @@ def test_a_restart_does_not_delete_the_only_backup(nightly: ScheduledCluster) ->
     assert manifest == archive.manifest()
 
 
+@pytest.mark.slow
 def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
     """Backups that were saved by hand, those of an earlier cluster or another schedule, and unreadable ones stay."""
     nightly.run(2)

@@ -171,6 +171,7 @@ def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, mon
     assert "healthy" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code"),
     [

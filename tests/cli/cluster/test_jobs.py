@@ -53,6 +53,7 @@ def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: 
     assert {1, 3, 4} == nodes[1].engine.metadata.nodes.keys()
 
 
+@pytest.mark.slow
 def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: InProcessCluster) -> None:
     """With a job id, a repeated command succeeds after its node has left; without one, the unknown name is an error."""
     for _ in range(2):
@@ -132,6 +133,7 @@ def test_a_change_waits_for_the_catalog_as_long_as_the_timeout_allows(monkeypatc
         assert "dropped" == patient.send(admin_pb2.DropNamespaceRequest(name="pages")).description
 
 
+@pytest.mark.slow
 def test_wait_for_a_replica_count_fails_if_hosts_are_too_few(nodes: InProcessCluster, run: Run) -> None:
     """`--wait` reports no success while the shards have fewer replicas than were asked for."""
     result = run("cluster", "set", "replicas", "7", "--wait")

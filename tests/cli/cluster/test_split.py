@@ -23,6 +23,7 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
     return servers.nodes
 
 
+@pytest.mark.slow
 def test_dry_run_says_where_the_keys_halve_and_changes_nothing(nodes: InProcessCluster, run: Run) -> None:
     """The dry run names a slot between the keys, and warns of a slot that has most of them."""
     for key in (b"{bar}1", b"{bar}2", b"{bar}3", b"foo"):
@@ -69,6 +70,7 @@ def test_impossible_split_is_refused(
     assert {} == nodes[1].engine.metadata.jobs
 
 
+@pytest.mark.slow
 def test_split_needs_enough_active_hosts(nodes: InProcessCluster, run: Run) -> None:
     """A split is refused while a drained node leaves too few hosts for the new shards."""
     administer(nodes, nodes[1].administration.jobs.submit(DrainSpec((NodeId(3),))))

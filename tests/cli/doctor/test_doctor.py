@@ -39,6 +39,7 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
     return [(result.check, result.verdict) for result in results if result.verdict != OK]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "check", "verdict"),
     [

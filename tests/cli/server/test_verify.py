@@ -94,6 +94,7 @@ def test_verdict_says_what_to_do(run: Run, data: Path, patterns: str, verdict: s
     assert [0, 1] == [each["shard"] for each in found["replicas"]]
 
 
+@pytest.mark.slow
 def test_lost_entries_are_named(run: Run, original: Path, data: Path) -> None:
     """Entries are reported as lost only if no state has applied them."""
     lines = run("debug", "log", str(data), "--shard", "1").stdout.splitlines()

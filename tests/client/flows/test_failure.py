@@ -44,6 +44,7 @@ def of_server(error: RaftCacheError, shard: int = -1) -> CallFailure:
     return of_status(status_code(error), refusal.message, refusal.details)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reason", "cls"), sorted(error_classes().items()))
 def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[RaftCacheError]) -> None:
     """An error keeps its class, message, metadata and definiteness, both as a status and as a batch result."""

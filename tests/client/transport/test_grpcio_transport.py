@@ -119,6 +119,7 @@ async def test_keys_that_grpcio_lacks_still_work(tmp_path: Path, monkeypatch: py
         assert OK_BODY == await send(call(node.endpoint), tls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ca", "cert", "key"])
 async def test_a_tls_file_may_be_a_pipe(tmp_path: Path, name: str) -> None:
     """A shell's `--tls-key <(command)` keeps the key off the disk, and can be read only once."""

@@ -26,6 +26,7 @@ from tests.framework.nodes.cluster import (
 )
 
 
+@pytest.mark.slow
 def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
     """The catalog's next leader heals its dead predecessor's replicas, and that node drops its old ones when it
     returns.
@@ -171,6 +172,7 @@ def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)), "healing")
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_elected_again_watches_anew() -> None:
     """A re-elected catalog leader does not reuse its earlier verdict that a node is dead, even without a tick between
     its terms.
@@ -211,6 +213,7 @@ def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     nodes.until(lambda: bool(nodes[2].engine.controller.notices()), "the node to count as dead")
 
 
+@pytest.mark.slow
 def test_the_round_of_a_deposed_leader_submits_nothing() -> None:
     """Load reports that arrive after a transfer of the catalog's leadership cause no job on the old leader."""
     nodes = cluster("heal.after 1s", "heal off", "balance off")

@@ -50,6 +50,7 @@ def count_searches(monkeypatch: pytest.MonkeyPatch, module: object) -> list[None
     return searches
 
 
+@pytest.mark.slow
 @sizes
 def test_new_nodes_are_filled_without_a_needless_move(nodes: int, shards: int) -> None:
     """Every move after nodes have joined goes to one of them, and changes the metadata by a bounded number of bytes."""
@@ -127,6 +128,7 @@ def test_healing_that_cannot_succeed_searches_no_nodes(
     assert ([], 0) == (searches, cluster.moves)
 
 
+@pytest.mark.slow
 def test_new_zone_that_is_not_steady_yet_causes_no_searches(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the only better nodes are on probation, a round does not search all nodes for each shard."""
     cluster = MetadataCluster(12, 40, lambda number: number % 2)

@@ -59,6 +59,7 @@ def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
     assert (3 * 1_001, {3}) == (sum(cluster.carried()), zones(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "more", "shards"), [(3, 2, 4), (3, 2, 64), pytest.param(90, 10, 1_000, marks=pytest.mark.long)]
 )
@@ -151,6 +152,7 @@ def test_a_hot_shard_gets_its_leader_to_itself() -> None:
     assert ({PreferLeader}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 4, 7])
 def test_one_shard_with_nearly_all_data_and_load_stays_where_it_is(nodes: int) -> None:
     """Such is the shard of a large pinned namespace. Others make room for it once, and noise then moves nothing."""
@@ -160,6 +162,7 @@ def test_one_shard_with_nearly_all_data_and_load_stays_where_it_is(nodes: int) -
     assert [] == under_noise(cluster)
 
 
+@pytest.mark.slow
 @sizes
 def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
     """No replica moves while a quarter of the nodes go down and return within `heal.after`."""

@@ -22,6 +22,7 @@ def with_sender(shards: int = 1, load: int = 100, **settings: int) -> ModelClust
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "load"), [(1, 100), (3, 100), (3, 10_000), (9, 100)])
 def test_leader_moves_once_after_a_minute_and_others_make_room(shards: int, load: int) -> None:
     """Balancing evens the leaders out with other shards, and leaves the moved one alone when its load ends."""
@@ -70,6 +71,7 @@ def test_switch_and_missing_voter_prevent_the_move() -> None:
     assert [] == model.run(20)
 
 
+@pytest.mark.slow
 def test_wait_doubles_with_each_move_and_is_forgotten() -> None:
     """Clients that always leave the leader's node cause ever fewer transfers."""
     model = with_sender()
@@ -92,6 +94,7 @@ def test_busy_node_does_not_keep_a_shard() -> None:
         assert [moved] == [each.shard for each in model.settle()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_leader_leaves_a_sender_that_stays_busy_and_returns_later(shards: int) -> None:
     """Bursts move nothing. After a busy minute the leader leaves, until the sender has time to spare again."""
@@ -118,6 +121,7 @@ def test_busy_leader_stays_where_a_move_would_not_help(shards: int, sender: int,
     assert [] == model.run(20)
 
 
+@pytest.mark.slow
 def test_sender_that_is_busy_only_as_the_leader_gets_it_ever_more_seldom() -> None:
     """In the worst case, the leader moves there and back twice an hour."""
     model, moves = with_sender(), []
@@ -127,6 +131,7 @@ def test_sender_that_is_busy_only_as_the_leader_gets_it_ever_more_seldom() -> No
     assert 4 == sum(moves[180:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_leaders_come_to_rest_wherever_the_clients_are(seed: int) -> None:
     """Clients of many shards at one or two nodes neither gather the leaders there, nor make them flap under noise."""
@@ -151,6 +156,7 @@ def preferred_under(nodes: InProcessCluster, send: Callable[[], object], ticks: 
     return [event["to"] for node in nodes for event in node.observer.of("leader_preferred")]
 
 
+@pytest.mark.slow
 def test_leader_follows_forwarded_writes() -> None:
     """In whole nodes the leadership arrives at the sender, and its writes are no longer forwarded."""
     nodes = cluster("balance.after 1s", spares=0)
@@ -161,6 +167,7 @@ def test_leader_follows_forwarded_writes() -> None:
     assert (True, forwarded) == (nodes[3].leads(SHARD), nodes[3].engine.router.forwarded)
 
 
+@pytest.mark.slow
 def test_clients_that_route_to_the_leader_change_no_preference() -> None:
     """A node that leads for a while does not become the preferred one because clients have followed it."""
     nodes = cluster("balance.after 1s", spares=0)
@@ -168,6 +175,7 @@ def test_clients_that_route_to_the_leader_change_no_preference() -> None:
     assert [] == preferred_under(nodes, lambda: nodes.put(nodes[3], b"k"))
 
 
+@pytest.mark.slow
 def test_reads_that_a_follower_serves_attract_no_leader() -> None:
     """They need one round trip at either node."""
     nodes = cluster("balance.after 1s", spares=0)
@@ -175,6 +183,7 @@ def test_reads_that_a_follower_serves_attract_no_leader() -> None:
     assert [] == preferred_under(nodes, lambda: nodes.get(nodes[3], b"k"))
 
 
+@pytest.mark.slow
 def test_sender_with_a_broken_link_gets_no_leader() -> None:
     """The clients of a node that it cannot reach would lose the shard."""
     nodes = cluster("balance.after 1s", "balance off")
@@ -183,6 +192,7 @@ def test_sender_with_a_broken_link_gets_no_leader() -> None:
     assert [] == preferred_under(nodes, lambda: nodes.put(nodes[3], b"k"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET k v", "HINCRBY h f 1"])
 @pytest.mark.parametrize(("senders", "expected"), [((3,), ["n3"]), ((2, 3), [])])
 def test_redis_commands_count_for_their_node(command: str, senders: tuple[int, ...], expected: list[str]) -> None:

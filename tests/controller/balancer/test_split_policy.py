@@ -226,6 +226,7 @@ def test_load_that_a_split_would_not_relieve_causes_none(loads: dict[int, int], 
     assert ([], []) == (cluster.settle(), cluster.plan.notices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "zones", "loaded"), [(0, 0, False), (1, 0, True), (2, 3, False), (3, 3, True), (4, 0, False)]
 )
@@ -260,6 +261,7 @@ def test_no_shard_is_split_while_there_is_a_replica_for_each_node(nodes: int, jo
     assert ([], False) == (cluster.settle(), cluster.plan.is_pending)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zones", [0, 3])
 @pytest.mark.parametrize(("nodes", "joining"), [(3, 1), (3, 2), (3, 9), (6, 1), (6, 3)])
 def test_grown_cluster_has_as_many_shards_as_a_new_one(nodes: int, joining: int, zones: int) -> None:

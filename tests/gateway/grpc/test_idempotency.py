@@ -63,6 +63,7 @@ async def value(bench: ServerHarness, key: bytes) -> bytes:
     return (await bench.kv.Get(kv_pb2.GetRequest(key=key), metadata=KEY)).entry.value
 
 
+@pytest.mark.slow
 async def test_every_unary_write_gets_its_first_response_again(bench: ServerHarness) -> None:
     """Only the log index in the header differs. A call without the key is a new write."""
 
@@ -137,6 +138,7 @@ async def test_a_batch_of_puts_is_applied_once_in_all_shards(bench: ServerHarnes
     assert [1, 1, 2] == sorted(machine.revision for machine in bench.node.machines.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "error", [NotLeader(""), OutcomeUnknown(""), DeadlineExpired("")], ids=lambda each: each.reason
 )
@@ -163,6 +165,7 @@ async def test_a_batch_keeps_its_key_through_a_split(bench: ServerHarness) -> No
     assert [1, 2, 3] == [each.append.length for each in (await bench.kv.Batch(APPENDS, metadata=KEY)).results]
 
 
+@pytest.mark.slow
 async def test_a_longer_batch_under_a_used_key_is_refused(bench: ServerHarness) -> None:
     """Its additional writes to the slot are not applied either."""
     await bench.kv.Batch(kv_pb2.BatchRequest(operations=APPENDS.operations[:1]), metadata=KEY)

@@ -41,6 +41,7 @@ def send_held(wire: Wire, *commands: Words) -> None:
 # --- Order, and exactly once ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_read_sees_no_less_than_the_one_before_it() -> None:
     """The first read is delayed on its way to the leader."""
     servers = RedisServers()
@@ -80,6 +81,7 @@ def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     assert b"1" == wire.call("GET n")
 
 
+@pytest.mark.slow
 def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     """The write ends as UNCERTAIN, and the next write opens a new session."""
     servers = RedisServers()
@@ -99,6 +101,7 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     assert 2 == wire.call("INCR n")
 
 
+@pytest.mark.slow
 def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
     """Only puts with the same TTL and database are merged into one operation."""
     wire = RedisServers().connect()
@@ -111,6 +114,7 @@ def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
     assert (b"OK", b"zero", b"one") == (*wire.replies(1), wire.call("GET a"), other.call("GET a"))
 
 
+@pytest.mark.slow
 def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
     """The first attempt of a later write may still find space in the session."""
     servers = RedisServers()
@@ -132,6 +136,7 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
     assert b"1" == wire.call("GET n")
 
 
+@pytest.mark.slow
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     """Merged writes with an unknown outcome are not retried singly."""
     servers = RedisServers(settings=RedisSection(deadline_ms=300), kind="sharded")
@@ -212,6 +217,7 @@ def test_a_command_on_many_slots_has_one_deadline() -> None:
 # --- WATCH ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
     """WATCH ignores other keys and earlier changes, but aborts if the history is too short to tell."""
     servers = RedisServers()
@@ -226,6 +232,7 @@ def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
     assert wire.pipeline("MULTI", "DEL lock", "EXEC")[-1] is None
 
 
+@pytest.mark.slow
 def test_watch_goes_by_expiry_and_not_by_removal() -> None:
     """A key that expires aborts (Redis #9068); one that had expired before does not."""
     servers = RedisServers()
@@ -249,6 +256,7 @@ def test_exec_aborts_after_a_watch_that_failed() -> None:
     assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
 
 
+@pytest.mark.slow
 def test_a_transaction_is_repeated_if_a_fast_path_write_gets_in_between() -> None:
     """The write is proposed when the transaction has read."""
     servers = RedisServers()
@@ -290,6 +298,7 @@ def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
     assert 2 == wire.call("DEL {t}a {t}b")
 
 
+@pytest.mark.slow
 def test_many_pipelines_are_slowed_and_not_refused() -> None:
     """Together they have more commands than may be in flight. The metrics count each."""
     servers = RedisServers()
@@ -303,6 +312,7 @@ def test_many_pipelines_are_slowed_and_not_refused() -> None:
     assert {("redis.get", "OK"): 200, ("redis.ttl", "OK"): 10, ("redis.unknown", "INVALID_ARGUMENT"): 10} == counted
 
 
+@pytest.mark.slow
 def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     """Its whole commands take effect; half a command and an open MULTI do not."""
     servers = RedisServers()
@@ -320,6 +330,7 @@ def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     assert_nothing_is_held(servers)
 
 
+@pytest.mark.slow
 def test_commands_that_arrived_before_a_close_are_run() -> None:
     """They include those behind a command that runs alone, those beyond one turn, and a transaction after WATCH."""
     servers = RedisServers()
@@ -331,6 +342,7 @@ def test_commands_that_arrived_before_a_close_are_run() -> None:
     assert_nothing_is_held(servers)
 
 
+@pytest.mark.slow
 def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() -> None:
     """They are counted while they wait, and an eviction drops them."""
     servers = RedisServers()
@@ -354,6 +366,7 @@ def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
     assert [b"PONG"] == wire.replies(1)
 
 
+@pytest.mark.slow
 def test_large_replies_are_made_a_few_in_a_turn() -> None:
     """Each MGET makes 5 MB of one small value, so the node's limit on reads does not see it."""
     servers = RedisServers(1)

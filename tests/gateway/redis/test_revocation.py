@@ -97,6 +97,7 @@ def test_a_command_that_has_arrived_during_a_pause_waits_for_the_missed_revocati
     assert str(wire.replies(1)[0]).startswith("NOPERM")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [True, False])
 @pytest.mark.parametrize("command", ["BLPOP m:a 0", "SUBSCRIBE __keyspace@0__:m:a"])
 def test_a_waiting_client_gets_nothing_before_the_missed_revocation(command: str, is_revoked: bool) -> None:
@@ -120,6 +121,7 @@ def test_a_waiting_client_gets_nothing_before_the_missed_revocation(command: str
     assert is_revoked != wire.received.startswith(b"*")
 
 
+@pytest.mark.slow
 def test_a_waiting_command_outlasts_a_table_that_has_expired() -> None:
     """Its user has lost no right, so it must not get NOPERM, which clients never retry."""
     servers = SecuredServers(3)

@@ -44,6 +44,7 @@ def test_a_large_command_may_follow_auth_in_the_same_packet(servers: SecuredServ
     )
 
 
+@pytest.mark.slow
 def test_replies_before_signing_in_are_bounded(servers: SecuredServers) -> None:
     """As in CVE-2025-21605, a client could otherwise fill buffers with errors that it never reads."""
     wire = servers.anonymous()

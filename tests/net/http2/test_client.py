@@ -390,6 +390,7 @@ ENDS_A_CONNECTION = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flaw", ENDS_A_CONNECTION)
 def test_what_ends_a_connection(flaw: str) -> None:
     """A protocol violation or a flood from the server ends the connection, and its streams count as lost, not
@@ -454,6 +455,7 @@ def test_a_stream_id_is_used_once_and_the_last_one_ends_the_connection() -> None
     assert (frames.WINDOW_MAX, 0) == (client.open().id, client.streams_available)
 
 
+@pytest.mark.slow
 def test_a_long_stream_earns_its_window_updates() -> None:
     """Two window updates per data frame on a long-lived stream do not count as a flood."""
     client = Http2ClientConnection(Http2Limits(), 0)
@@ -468,6 +470,7 @@ def test_a_long_stream_earns_its_window_updates() -> None:
         assert [] == client.receive(updates, 0)
 
 
+@pytest.mark.slow
 def test_windows_opened_by_a_few_bytes_earn_nothing() -> None:
     """A flood of one-byte window updates ends the connection."""
     client = Http2ClientConnection(Http2Limits(), 0)

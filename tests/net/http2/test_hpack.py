@@ -100,6 +100,7 @@ def test_we_decode_what_the_oracle_encodes(lists: list[Fields], is_huffman: bool
         assert fields == ours.decode(theirs.encode(fields, huffman=is_huffman)).fields
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(300))
 @given(st.lists(st.binary(min_size=1, max_size=60), max_size=4))
 def test_any_bytes_are_decoded_alike_or_refused_by_both(blocks: list[bytes]) -> None:

@@ -177,6 +177,7 @@ def test_users_manage_only_their_own_tokens(one: AuthCluster) -> None:
     assert (False, True) == (signs_in(one, ada), signs_in(one, by_token(foreign.secret)))
 
 
+@pytest.mark.slow
 def test_no_user_fills_the_table_or_keeps_the_catalog_busy(one: AuthCluster) -> None:
     """The number of a user's own tokens is limited, and so is the rate of its changes."""
     tokens = {f"{number:012}": Token("ada", "digest", 0, 1 << 50) for number in range(OWN_TOKENS_MAX)}
@@ -204,6 +205,7 @@ def test_call_under_way_cannot_undo_a_revocation(one: AuthCluster, user: str, mo
     assert () == one.table.users[user].password_hashes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["role", "password"])
 def test_call_under_way_needs_its_right_until_it_writes(
     one: AuthCluster, lost: str, monkeypatch: pytest.MonkeyPatch
@@ -270,6 +272,7 @@ def test_switch_heeds_the_settings_of_other_nodes(monkeypatch: pytest.MonkeyPatc
         cluster.call("DisableAuth", ROOT)
 
 
+@pytest.mark.slow
 def test_change_returns_when_the_nodes_have_it_and_names_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without a catalog replica has it on return; one that gets no metadata, or is down, is named."""
     cluster = AuthCluster(monkeypatch)

@@ -63,6 +63,7 @@ def test_a_restore_does_not_begin_until_every_node_is_closed() -> None:
     assert CLOSED == late.engine.metadata.auth
 
 
+@pytest.mark.slow
 def test_a_restore_without_users_also_waits_until_every_node_refuses_clients() -> None:
     """A node that still serves could acknowledge a write that the backup then overwrites. A repeated call waits too."""
     nodes = InProcessCluster(1)
@@ -84,6 +85,7 @@ def test_open_streams_are_checked_again_before_a_restore_has_begun() -> None:
     assert [True] == told[-1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("for_restore", [False, True])
 def test_a_repeated_restore_leaves_the_users_alone(for_restore: bool) -> None:
     """After a power cut the cluster is still closed, and a user who was deleted meanwhile does not come back."""

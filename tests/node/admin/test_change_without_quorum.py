@@ -21,6 +21,7 @@ def test_change_without_a_majority_names_the_catalog(monkeypatch: pytest.MonkeyP
         administer(nodes, leader.administration.change_setting("heal", "off"))
 
 
+@pytest.mark.slow
 def test_change_that_loses_its_majority_midway_has_an_unknown_outcome() -> None:
     """A metadata change that loses its majority midway reports `OutcomeUnknown`, and commits when the majority
     returns.

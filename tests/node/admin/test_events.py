@@ -1,5 +1,7 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
+import pytest
+
 from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, event_peers
 from raftcache.node.status import ProcessFindings
 from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
@@ -72,6 +74,7 @@ def test_events_outlive_all_who_first_kept_them() -> None:
     assert ["damage_found", *3 * ["node_started"]] == sorted(event.name for event in journals.ask(node)[0])
 
 
+@pytest.mark.slow
 def test_a_page_that_gets_lost_is_sent_again() -> None:
     """Only one page of events is in flight to each event peer, and a lost one is sent again."""
     journals = Journals()
@@ -97,6 +100,7 @@ def test_full_journals_come_to_rest() -> None:
     assert [] == journals.copy(6)
 
 
+@pytest.mark.slow
 def test_elections_say_why() -> None:
     """Election events give their reason for a start, a leader transfer and both sides of a partition."""
     nodes = InProcessCluster(3)
@@ -130,6 +134,7 @@ def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> Non
     assert [] == nodes[2].observer.of("leader_stepped_down")
 
 
+@pytest.mark.slow
 def test_a_problem_dates_from_its_latest_beginning() -> None:
     """A problem's start time is that of its latest onset, not of an earlier one or of the status request."""
     nodes = InProcessCluster(3)

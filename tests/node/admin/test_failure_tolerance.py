@@ -59,6 +59,7 @@ def is_ready(node: InProcessNode) -> bool:
     return all(check.ok for check in readiness_checks(node.server, draining=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("full", "cause"), [(1, "node n1 cannot make"), (3, "node n3 cannot receive")])
 def test_follower_whose_snapshots_fail_does_not_count(full: int, cause: str) -> None:
     """Also between two attempts, the status names the follower and the cause, until a snapshot has arrived."""
@@ -96,6 +97,7 @@ def test_member_that_needs_a_snapshot_is_not_fit_for_promotion() -> None:
     assert "to receive a snapshot" in learner_lag(nodes[1].replica().raft, nodes[3].replica().replica_id, 64)
 
 
+@pytest.mark.slow
 def test_no_voter_is_removed_in_reliance_on_one_that_is_behind() -> None:
     """The command refuses to remove the only follower in sync, and the leader does so for a job that was queued."""
     nodes = led_by_first()
@@ -107,6 +109,7 @@ def test_no_voter_is_removed_in_reliance_on_one_that_is_behind() -> None:
         change(nodes, nodes[1], "remove", nodes[2])
 
 
+@pytest.mark.slow
 def test_voter_that_is_behind_can_be_replaced() -> None:
     """A replica whose node has no space for a snapshot can be moved away, which restores the tolerance."""
     nodes = led_by_first()
@@ -135,6 +138,7 @@ def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
     assert status(nodes).healthy
 
 
+@pytest.mark.slow
 def test_followers_that_cannot_reach_each_other_do_not_survive_their_leader() -> None:
     """A broken link costs the tolerance although every voter has every entry."""
     nodes = led_by_first()

@@ -96,6 +96,7 @@ def test_node_that_is_asked_need_not_be_named() -> None:
     assert {1, 2, 3} == set(nodes[1].engine.metadata.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [1, 3])
 def test_init_that_is_repeated_reports_what_it_finds(asked: int) -> None:
     """A repeated `init`, on the same node or another, returns the same cluster id."""
@@ -279,6 +280,7 @@ def test_init_is_repeated_with_as_many_shards_or_refused() -> None:
     assert init(nodes, nodes[2], shards=2)
 
 
+@pytest.mark.slow
 def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
     """If the first `init` failed before any node got the plan, the second may choose other members and shards."""
     nodes = blank(4)
@@ -391,6 +393,7 @@ def member_and_stranger() -> tuple[InProcessCluster, InProcessNode, InProcessNod
     return nodes, nodes[1], nodes.add()
 
 
+@pytest.mark.slow
 def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     """Repeating `join` completes it for a node that is in the metadata but never got its invitation."""
     nodes, member, newcomer = member_and_stranger()

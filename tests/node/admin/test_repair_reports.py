@@ -81,6 +81,7 @@ def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
     nodes.until(lambda: not problems(nodes), "the refill")
 
 
+@pytest.mark.slow
 def test_join_points_to_replace_for_a_members_name_at_another_address() -> None:
     """`node join` advises `node replace` for a node that has a member's name at another address."""
     nodes = cluster(spares=0)
@@ -100,6 +101,7 @@ def test_join_and_status_report_another_name_at_a_members_address() -> None:
     assert f"`raftcache node replace n3 {new.address}`" in joined(nodes, new)
 
 
+@pytest.mark.slow
 def test_status_follows_the_healing_of_a_dead_node() -> None:
     """`status` says that a dead node's replicas are being rebuilt, and later that they were."""
     nodes = cluster("heal.after 1s", "balance off", "jobs.moves-max 0")

@@ -161,6 +161,7 @@ def test_replica_with_the_smaller_term_but_longer_log_can_win() -> None:
     assert leader.raft.term > 6
 
 
+@pytest.mark.slow
 def test_split_pre_vote_is_resolved() -> None:
     """When two replicas start a pre-vote at the same time, one of them is soon elected."""
     for seed in range(10):

@@ -208,6 +208,7 @@ def test_acknowledgement_of_less_than_everything_does_not_start_the_target() -> 
     assert [m.to for m in only(shell.acknowledge(2, 5), TimeoutNow)] == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill", ["before it is told", "when it is told", "when it has won"])
 def test_target_dies_during_the_transfer(kill: str) -> None:
     """Whenever the target dies, the group goes on within an election timeout or two, and loses nothing acknowledged."""

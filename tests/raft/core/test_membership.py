@@ -489,6 +489,7 @@ def test_random_changes_agree_with_a_set_model(sequence: list[tuple[set[int], se
         configuration = after
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(60))
 @given(st.sets(st.integers(1, 7), min_size=1), st.sets(st.integers(1, 7), min_size=1))
 def test_joint_change_and_single_steps_end_the_same(start: set[int], end: set[int]) -> None:

@@ -24,6 +24,7 @@ def states(shell: Shell) -> list[tuple[int, int]]:
     return [(state.context, state.index) for state in shell.read_states]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("at", ["leader", "follower"])
 def test_read_index_covers_everything_committed_before(size: int, at: str) -> None:

@@ -22,6 +22,7 @@ def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_proposals_reach_every_state_machine_in_order(size: int) -> None:
     """What the leader accepts is applied everywhere, once, in the order of the log."""
@@ -280,6 +281,7 @@ def test_reordered_acknowledgements_do_not_go_back() -> None:
     assert shell.raft.commit == 7
 
 
+@pytest.mark.slow
 def test_reordered_and_repeated_appends_end_in_the_same_log() -> None:
     """Appends delivered in any order, some twice, leave the follower with the leader's log."""
     for seed in range(10):

@@ -251,6 +251,7 @@ def test_without_a_checkpoint_the_leader_asks_its_shell_for_one() -> None:
     assert [s.meta.index for s in only(sent, InstallSnapshot)] == [5]
 
 
+@pytest.mark.slow
 def test_slow_follower_is_restored_and_goes_on() -> None:
     """A follower that was down during compactions catches up by snapshot and log, and counts towards commits again."""
     cluster = Cluster(3)

@@ -186,6 +186,7 @@ async def test_every_route_refuses_strangers(guarded: Guarded) -> None:
         await guarded.assert_routes(credentials, 401)
 
 
+@pytest.mark.slow
 async def test_an_expired_table_still_admits_monitoring(guarded: Guarded) -> None:
     """Operators can sign in and look while the catalog is lost; without any table only the node's own token works."""
     authorizer, secret = guarded.bench.authorizer, new_token()

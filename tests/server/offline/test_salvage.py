@@ -186,6 +186,7 @@ def stored(*keys: bytes) -> list[bytes]:
     return [DEFAULT_PREFIX + key for key in keys]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [50, 77])
 def test_flipped_bit_costs_one_key_and_says_where_it_was(replica: Replica, number: int) -> None:
     """The other keys of its page are saved, and the report has its slot and its two neighbours."""
@@ -246,6 +247,7 @@ def test_older_copy_of_a_lost_page_brings_no_deleted_or_old_key_back(replica: Re
     assert (True, False, False) == (KEYS[51] in saved, KEYS[50] in saved, KEYS[130] in saved)
 
 
+@pytest.mark.slow
 def test_replicas_that_are_damaged_at_different_places_fill_each_other(replica: Replica) -> None:
     """The other replica's checkpoint may be older, as long as it has the same versions of the missing keys."""
     older = replica.checkpoint()
@@ -268,6 +270,7 @@ def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(replica
     assert (set(KEYS[40:80]), 40) == (set(KEYS) - saved.keys(), loss.count)
 
 
+@pytest.mark.slow
 def test_commands_that_read_a_lost_key_lose_what_they_write(replica: Replica) -> None:
     """Puts are applied, and so are commands on known keys. A put makes a lost key known again, but its retry does not."""
     lost, known, absent = KEYS[50], KEYS[51], b"{1}new"
@@ -296,6 +299,7 @@ def test_writes_of_a_lost_session_are_not_repeated(replica: Replica) -> None:
     assert (stored(b"count"), len(KEYS) + 1) == (loss.keys, len(saved))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys_lost", [False, True])
 def test_writes_with_an_idempotency_key_are_not_repeated(replica: Replica, keys_lost: bool) -> None:
     """A retry is recognized if the damage lies elsewhere. Otherwise the key that it writes is named as lost."""
@@ -341,6 +345,7 @@ def test_a_pinned_namespace_loses_only_its_damaged_key(replica: Replica) -> None
     assert ([data_prefix(number) + b"hit"], len(KEYS) + 1) == (loss.keys, len(saved))
 
 
+@pytest.mark.slow
 def test_lost_metadata_costs_only_later_writes_and_unknown_expiries(replica: Replica) -> None:
     """The keys of the checkpoint are saved, and those with a TTL too if a log entry states the time."""
     replica.run(Put(b"expiring", b"1", ttl_ms=60_000))

@@ -21,6 +21,7 @@ CLOSED, LAGGING = SlotOwnership(1, ALL, ShardPhase.CLOSED, split=2, split_at=100
 OPEN_CHILD, FILLING_CHILD = SlotOwnership(3, HIGH), SlotOwnership(2, (), ShardPhase.FILLING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metadata", "children", "parent", "supplied", "outdated"),
     [

@@ -116,6 +116,7 @@ def test_the_authority_of_raftcache_certs_needs_no_node_names(tmp_path: Path) ->
     assert [(), ("ada",)] == [names_of(tls, Certificate(each.certificate.read_bytes(), b"")) for each in others]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_auth", ["required", "redis=optional", "off"])
 def test_another_shared_authority_needs_node_names(tmp_path: Path, client_auth: str) -> None:
     """It may give clients certificates that are valid for servers, which would open the peer port."""

@@ -125,6 +125,7 @@ async def test_an_approaching_expiry_is_reported_while_the_node_runs(
     watched.certificates.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("days", "words"), [(0, ""), (39, ""), (41, "expires in 8 days"), (49.5, "expires today"), (51, "has expired")]
 )

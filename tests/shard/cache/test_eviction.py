@@ -51,6 +51,7 @@ def hot_survivors(cache: Cache) -> list[bytes]:
     return cache.held(HOT)
 
 
+@pytest.mark.slow
 @by_use
 def test_unused_keys_go(policy: str) -> None:
     """Without reads, none of the oldest keys survives eviction, which is the baseline for the other tests."""
@@ -84,6 +85,7 @@ def test_a_warm_up_without_memory_keeps_pace_with_eviction(monkeypatch: pytest.M
     cache.nodes.until(lambda: cache.table.usage[CACHE].keys == 10, "the evictions")
 
 
+@pytest.mark.slow
 def test_reads_in_transactions_count() -> None:
     """A read inside a transaction protects its key from eviction."""
     cache = full_cache("lru")
@@ -207,6 +209,7 @@ def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
     assert (leased, 6) == (cache.held(leased), cache.table.usage[CACHE].keys)
 
 
+@pytest.mark.slow
 def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
     """A large value evicts only as many small ones as it needs to fit."""
     cache = Cache(InProcessCluster(1), "lru", bytes_max=100_000)
@@ -233,6 +236,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     assert cache.nodes.lead().engine.evictions.stalls
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_writes_do_not_wait_for_the_copy_of_an_eviction_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes go on while the leader waits for peers to send their eviction order."""
@@ -283,6 +287,7 @@ def test_evictions_share_entries_with_writes() -> None:
     assert (len(NEW), 101) == (raft.last_index - index, cache.table.usage[CACHE].keys)
 
 
+@pytest.mark.slow
 def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     """A namespace without an eviction policy keeps no eviction order and reports no reads to peers."""
     cache = full_cache("lru")

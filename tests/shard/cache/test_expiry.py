@@ -165,6 +165,7 @@ def test_leader_asks_for_the_time_until_it_is_told(nodes: InProcessCluster) -> N
     assert 0 == left_ms(nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", Consistency)
 def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: InProcessCluster, consistency: Consistency) -> None:
     """Reads renew a sliding TTL with one shared entry once less than 90 % is left, and the renewal survives a
@@ -273,6 +274,7 @@ def test_outage_of_a_majority_counts_though_the_survivor_lags(
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
+@pytest.mark.slow
 def test_an_outage_is_never_reported_as_negative(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """An outage counts as 0 if the only voter that has kept the time has counted less than the log shows."""
     put(nodes, WEEK_MS)
@@ -343,6 +345,7 @@ def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: InProc
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("set_ms", [0, DAY_MS])
 def test_estimate_of_a_voter_that_lacks_entries_does_not_count(

@@ -161,6 +161,7 @@ def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
     assert [0, 1, 59] == sorted(share.keys for share in cluster.info().shares)
 
 
+@pytest.mark.slow
 def test_a_write_larger_than_any_share_gets_space() -> None:
     """A write that exceeds its shard's share is refused at first, and succeeds on a later retry."""
     cluster = Cluster(bytes_max=100_000)
@@ -207,6 +208,7 @@ def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
     assert 100 == cluster.keys() + cluster.info().evictions
 
 
+@pytest.mark.slow
 def test_expiry_clears_a_full_namespace() -> None:
     """Expiry frees the quota of a full namespace, and each expiration is counted once, not once per replica."""
     cluster = Cluster(keys_max=9, default_ttl_ms=500)
@@ -316,6 +318,7 @@ def test_no_share_moves_while_an_allocation_may_still_arrive(monkeypatch: pytest
 # --- Pinned namespaces ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_pinned_namespace_has_its_keys_and_its_whole_quota_in_one_shard() -> None:
     """Every kind of request on keys of any hash slots reaches that shard alone, and a drop frees the keys there."""
     cluster = Cluster(pinned=True, keys_max=30)

@@ -111,6 +111,7 @@ def file_bytes(node: InProcessNode) -> int:
     return sum(each.state.space()[0] + each.state.unused_bytes() for each in node.engine.replicas.values())
 
 
+@pytest.mark.slow
 def test_memory_limits_the_keys_of_a_cache_only() -> None:
     """A cache keeps the keys that fit into memory, and gives way to a namespace without a policy."""
     cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2_000)

@@ -222,6 +222,7 @@ def test_a_forwarded_write_does_not_hold_up_those_that_were_forwarded_with_it(no
     assert (2, b"old+") == (len(replies), nodes.get(follower, b"k").result.entry.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, request) -> None:
     """Only the first has a copy to wait for, and the writes of other slots pass them."""
@@ -233,6 +234,7 @@ def test_ordered_writes_of_one_slot_keep_their_order(nodes, client, through, req
     assert sorted(revisions) == revisions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cached_count", [1, 2])
 def test_ordered_writes_that_return_to_a_stalled_queue_run_once_and_in_order(nodes, leader, cached_count) -> None:
     """The clients acknowledge one after the other, while the leader can propose no further entry."""
@@ -285,6 +287,7 @@ def test_a_leader_that_is_cut_off_grants_no_time_and_its_successor_waits_for_cac
     assert DELEGATION_TICKS == ticks_until(nodes, nodes.put(successor, b"{k}same slot"))
 
 
+@pytest.mark.slow
 def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_on(nodes, leader, client) -> None:
     """The second leader has a shorter duration, and records a slot of its own."""
     configure(leader, client_cache_delegation_ms=500)
@@ -372,6 +375,7 @@ def test_the_cooldown_doubles_for_a_key_that_is_written_often_and_is_reset_by_a_
     assert [1000, 2000, 4000, 1000] == cooldowns_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delays_ticks", "reason"), [((1, 0, 1), ""), ((0, 1, 1), "slow")])
 def test_a_client_that_is_slow_twice_in_a_row_gets_no_copies(nodes, leader, client, delays_ticks, reason) -> None:
     """A new stream does not help it."""

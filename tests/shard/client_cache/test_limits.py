@@ -9,6 +9,7 @@ from tests.framework.nodes.caching_client import MISS, SteppedCachingClient, con
 from tests.framework.nodes.cluster import SHARD, InProcessCluster
 
 
+@pytest.mark.slow
 def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
     """Its 50 clients read nothing, and another user still gets a large value."""
     node, auth = InProcessCluster(1).lead(), AuthBench()
@@ -26,6 +27,7 @@ def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
     SteppedCachingClient(node, login=polite, authorizer=auth.authorizer).hold(b"large")
 
 
+@pytest.mark.slow
 def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
     """Otherwise one client could fill the queues of the node with a single copy."""
     node = InProcessCluster(1).lead()

@@ -21,6 +21,7 @@ from tests.framework.nodes.split_cluster import SplitCluster
 CACHING = Role(privileges=(Privilege.CACHE,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "commands",
     [
@@ -81,6 +82,7 @@ def test_a_namespace_gets_no_new_copies_while_its_flush_waits(monkeypatch: pytes
     assert ["written"] == [each.ended.reason for each in late.responses]
 
 
+@pytest.mark.slow
 def test_a_flush_waits_for_the_clients_of_the_previous_leader() -> None:
     """The new leader knows only their slots, and a flush changes all of them."""
     servers = RedisServers(kind="sharded")
@@ -93,6 +95,7 @@ def test_a_flush_waits_for_the_clients_of_the_previous_leader() -> None:
     assert clock.monotonic_ns() - elected_ns >= 2e9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "command"), [("pinned", "SET k v"), ("sharded", "HSET k f v")])
 def test_pinned_databases_and_collections_get_no_copies(kind: str, command: str) -> None:
     """One waiting write would hold up all others there."""

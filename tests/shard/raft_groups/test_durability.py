@@ -102,6 +102,7 @@ def test_no_acknowledgement_or_vote_leaves_while_its_sync_is_in_flight() -> None
     assert promises
 
 
+@pytest.mark.slow
 def test_slow_disk_stops_neither_heartbeats_nor_the_other_shards_reads() -> None:
     """Pitfall 43: while one sync takes for ever, on every node, the loops go on: nobody is voted out, reads are answered."""
     nodes = slow(3, shards=2)
@@ -153,6 +154,7 @@ def test_sync_that_ends_when_the_node_has_closed_is_followed_by_nothing() -> Non
     assert [] == ran
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
     """Housekeeping gets the log between two syncs even under constant load, and does not pile up."""
@@ -278,6 +280,7 @@ def fill(nodes: InProcessCluster, node: InProcessNode) -> None:
     node.disk.capacity_bytes = node.disk.used_bytes()
 
 
+@pytest.mark.slow
 def test_full_disk_refuses_writes_transfers_leadership_and_comes_back() -> None:
     """A node with a full disk keeps running, loses its leaderships within a second, and rejoins when there is space."""
     nodes = InProcessCluster(3, segment_bytes=64 << 10)
@@ -301,6 +304,7 @@ def test_full_disk_refuses_writes_transfers_leadership_and_comes_back() -> None:
         assert "disk_recovered" in leader.observer.names()
 
 
+@pytest.mark.slow
 def test_node_with_a_full_log_still_votes() -> None:
     """A node whose log is full still sends votes, because they need no log space."""
     nodes = InProcessCluster(3, shards=2, segment_bytes=64 << 10)
@@ -428,6 +432,7 @@ def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
     assert nodes.get(new, b"before").result.entry is not None  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shard near its size limit refuses puts until there is space, and still serves reads and deletes under the same
     leader.
@@ -502,6 +507,7 @@ def test_disk_below_its_floor_lets_the_metadata_through() -> None:
     assert isinstance(nodes.put(node, b"k").result, WriteResult)
 
 
+@pytest.mark.slow
 def test_leadership_stays_where_every_disk_is_low() -> None:
     """When every disk is low, writes are refused, reads go on, and no leadership is transferred."""
     nodes = InProcessCluster(3)
@@ -523,6 +529,7 @@ def test_leadership_stays_where_every_disk_is_low() -> None:
         assert b"v" == found.entry.value
 
 
+@pytest.mark.slow
 def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
     """The leader reports a replica whose log ends before what it acknowledged, even if no handshake noticed."""
     nodes = InProcessCluster()

@@ -206,6 +206,7 @@ def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPat
     assert "snapshot_installed" in victim.observer.names()
 
 
+@pytest.mark.slow
 def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """If one replica cannot be opened at the start, the node reports it, serves its other shards and retries."""
     nodes = InProcessCluster(3, shards=2)
@@ -289,6 +290,7 @@ def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints(
     assert checkpoint(nodes, node) == node.replica().raft.applied
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> None:
     """A leader that was rebuilt during a snapshot transfer is still told when that transfer ends."""
@@ -341,6 +343,7 @@ def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None
     nodes.until(nodes.caught_up, "the state to be fetched")
 
 
+@pytest.mark.slow
 def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_removed() -> None:
     """If a replica is destroyed while it receives a snapshot, the sender is told and no files remain."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)
@@ -389,6 +392,7 @@ def leave(nodes: InProcessCluster, node: InProcessNode) -> None:
     nodes.run()
 
 
+@pytest.mark.slow
 def test_voter_is_not_destroyed_by_the_metadata() -> None:
     """A replica that the metadata no longer lists is destroyed only after its Raft group has removed it."""
     nodes = InProcessCluster(3)
@@ -467,6 +471,7 @@ def test_metadata_that_is_older_than_a_replica_does_not_destroy_it() -> None:
     assert set() == node.engine.wal.removed()
 
 
+@pytest.mark.slow
 def test_metadata_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
     """Old metadata does not destroy a new replica that is no group member yet, whose tombstone would keep it out for
     ever.
@@ -541,6 +546,7 @@ def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start()
     assert not [path for path in node.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 
+@pytest.mark.slow
 def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
     """A node whose metadata file is lost or damaged gets the metadata from a catalog replica or another node."""
     nodes = InProcessCluster(4)
@@ -596,6 +602,7 @@ def test_message_of_a_replica_from_another_node_than_its_own_is_dropped() -> Non
     assert 1 == follower.engine.misaddressed_messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [CATALOG, SECOND, ShardId(77)])
 def test_message_under_another_shards_number_is_dropped(shard: ShardId) -> None:
     """Pitfall 43: the shard in the header and the replica that is named must belong together."""
@@ -726,6 +733,7 @@ def test_retry_through_another_node_after_a_lost_response_does_not_count_twice()
     assert 1 == again.result.value
 
 
+@pytest.mark.slow
 def test_session_arrives_with_the_snapshot() -> None:
     """Pitfall 24: a replica that knows the past from a snapshot alone repeats the first reply, and counts nothing twice."""
     nodes = InProcessCluster(3)

@@ -113,6 +113,7 @@ def test_copy_is_indexed_after_the_switch_if_memory_is_short(
     assert_indexed(node)
 
 
+@pytest.mark.slow
 def test_replica_follows_the_log_while_it_indexes_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise its leader would send one snapshot after another, and each would cancel the verification."""
     cache, node = filled(monkeypatch, has_spare_memory=False)
@@ -162,6 +163,7 @@ def test_start_without_memory_leaves_the_eviction_order_to_the_warmup(monkeypatc
     assert_indexed(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 def test_loaded_order_follows_the_log_and_waits_for_its_peer(monkeypatch: pytest.MonkeyPatch, policy: str) -> None:
     """No key is evicted for its age while a peer may yet report it as used. Without a response, the age decides."""

@@ -13,6 +13,7 @@ from tests.framework.nodes.cluster import SHARD, InProcessCluster
 from tests.simulation.zoo import broken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("waiting", "in_thread"), [([Put(b"a", b"")], False), ([Put(b"a", b"")] * 2, True), ([Get(b"a")], True)]
 )
@@ -44,6 +45,7 @@ def test_only_the_acknowledgement_that_commits_takes_a_turn() -> None:
     assert {write.reply.index} == {progress.match for progress in raft.progress.values()}
 
 
+@pytest.mark.slow
 def test_follower_whose_disk_has_hung_syncs_in_a_thread() -> None:
     """A second hang on the event loop would stop the node's heartbeats."""
     nodes = InProcessCluster(3)
@@ -68,6 +70,7 @@ def test_forwarding_takes_no_turn_and_a_refusal_needs_no_tick() -> None:
     assert [Overloaded] == [type(reply.result) for reply in refused.replies]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "test", "failure"),

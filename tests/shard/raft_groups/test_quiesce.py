@@ -46,6 +46,7 @@ def age_ms(nodes: InProcessCluster, node: InProcessNode) -> int:
     return nodes.get(node, b"k", consistency=Consistency.STALE).reply.age_ms
 
 
+@pytest.mark.slow
 def test_no_timer_unquiesces_a_group() -> None:
     """Neither a consistency check nor a key with a TTL unquiesces a group, and its heartbeats are digests only."""
     nodes, leader, _ = quiesced_group(ttl_ms=3_600_000)
@@ -130,6 +131,7 @@ def test_a_leader_without_running_followers_steps_down() -> None:
     assert not leader.leads()
 
 
+@pytest.mark.slow
 def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
     """A follower that hears no heartbeats cannot depose a quiesced leader, because the other follower refuses its
     vote.
@@ -158,6 +160,7 @@ def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
     assert away.replica().clock.has_leader_time
 
 
+@pytest.mark.slow
 def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
     """A quiesced replica's age counts from the last coalesced heartbeat, and a stale read unquiesces only that
     follower.
@@ -182,6 +185,7 @@ def age_after_a_pause_ms() -> int:
     return age_ms(nodes, leader)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_pause_counts_as_age() -> None:
     """A process pause counts towards a quiesced leader's age, because the leader may have been replaced meanwhile."""
@@ -190,6 +194,7 @@ def test_a_pause_counts_as_age() -> None:
         assert age_after_a_pause_ms() < 60_000
 
 
+@pytest.mark.slow
 def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
     """A group stays quiesced until a key expires, and removes the key in that very tick."""
     nodes, leader, _ = quiesced_group()
@@ -202,6 +207,7 @@ def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
     assert 0 == machine.table.expiring
 
 
+@pytest.mark.slow
 def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
     """A quiesced group logs a change of the wall clocks, so that the next outage does not expire keys early."""
     nodes, leader, _ = quiesced_group(ttl_ms=600_000)
@@ -305,6 +311,7 @@ def test_only_the_leaders_node_vouches_for_a_group() -> None:
     assert refuses_heartbeat(follower, leader, sender=other)
 
 
+@pytest.mark.slow
 def test_a_quiesced_replica_refuses_a_heartbeat_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quiesced replica that missed a write refuses a coalesced heartbeat with the newer index."""
     nodes, leader, (deaf, _) = quiesced_group()
@@ -328,6 +335,7 @@ def test_a_node_that_has_forgotten_the_list_of_groups_gets_it_again() -> None:
     assert whole == leaders.encode_heartbeat()
 
 
+@pytest.mark.slow
 def test_a_leader_stays_active_for_a_silent_replica_on_a_live_node() -> None:
     """A leader does not quiesce while a replica on a live node is silent, because only Raft heartbeats notice its
     return.

@@ -237,6 +237,7 @@ def test_full_memory_refuses_puts_until_there_is_space() -> None:
     assert ["memory_low", "memory_recovered"] == told
 
 
+@pytest.mark.slow
 def test_follower_without_memory_stops_growing() -> None:
     """A follower without free memory stops applying while the others go on, and catches up later."""
     nodes, leader, starved, _ = three()

@@ -106,6 +106,7 @@ def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
     assert (True, term) == (leader.leads(), leader.replica().raft.term)
 
 
+@pytest.mark.slow
 def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
     """After a leader transfer to a voter with a hanging disk fails, the next attempt chooses another voter."""
     nodes, leader = cluster()
@@ -121,6 +122,7 @@ def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
     nodes.until(transferred, "the drained voter to lead", ticks=2 * SETTINGS.raft.election_timeout_ticks)
 
 
+@pytest.mark.slow
 def test_node_whose_disk_hangs_does_not_campaign() -> None:
     """A node whose disk hangs does not campaign, because it could not save its own vote and would waste those of
     others.
@@ -203,6 +205,7 @@ def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
         nodes.tick(5)
 
 
+@pytest.mark.slow
 def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
     """An idle node keeps probing a disk that was slow, so that leaderships return only when it is really fast."""
     nodes, leader = cluster()
@@ -216,6 +219,7 @@ def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
     assert saves + 1 == node.engine.wal.durable()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("replaying", "current"), [(2, 3), (3, 2)])
 def test_a_draining_leader_avoids_a_follower_that_still_applies_its_log(

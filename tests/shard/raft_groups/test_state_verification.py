@@ -55,6 +55,7 @@ def restarted_follower(
     return nodes, leader, follower, held
 
 
+@pytest.mark.slow
 def test_verifying_replica_acknowledges_and_forwards(monkeypatch: pytest.MonkeyPatch) -> None:
     """With the third node dead, writes commit through a verifying replica, which applies and serves nothing itself."""
     nodes, leader, follower, held = restarted_follower(monkeypatch)
@@ -116,6 +117,7 @@ def test_snapshot_that_overtakes_a_verification_stays(monkeypatch: pytest.Monkey
     assert nodes.caught_up()
 
 
+@pytest.mark.slow
 def test_verification_that_cannot_run_is_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     """A verifier that fails for lack of memory is started again, and the state is used in the end."""
     nodes, _, follower, held = restarted_follower(monkeypatch)
@@ -146,6 +148,7 @@ def test_shards_are_verified_one_after_the_other(monkeypatch: pytest.MonkeyPatch
     assert b"kept" == value(nodes, node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free_mib", "workers"), [(100, 1), (300, 2), (4000, 4)])
 def test_verifications_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, free_mib: int, workers: int) -> None:
     """It limits how many run at once, and how much page cache they fill together."""

@@ -95,6 +95,7 @@ def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
     reads_back(nodes, nodes[4], b"before")
 
 
+@pytest.mark.slow
 def test_group_grows_to_five_and_shrinks_to_three() -> None:
     """A group grows from three voters to five, and shrinks to three by removing its leader twice."""
     nodes = four()
@@ -215,6 +216,7 @@ def test_dead_node_is_replaced() -> None:
     assert NodeId(3) not in nodes[1].engine.metadata.nodes, "a removed node does not list itself again"
 
 
+@pytest.mark.slow
 def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
     """A removed node refuses requests with that reason, also after a restart, until it joins again."""
     nodes = four()
@@ -261,6 +263,7 @@ def test_removed_replica_in_a_partition_comes_back_to_nothing() -> None:
 # --- Interrupted --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_joint_configuration_outlives_the_leader_that_began_it() -> None:
     """The leader dies between the two configurations: its successor leaves the joint one and brings the change to its end."""
     nodes = four()
@@ -525,6 +528,7 @@ def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytes
 # --- What is refused ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_change_that_risks_the_quorum_is_refused_with_the_numbers() -> None:
     """A change that lowers the failure tolerance is refused, and the message gives the tolerance before and after."""
     nodes = InProcessCluster(3)
@@ -553,6 +557,7 @@ def test_change_without_a_quorum_is_refused() -> None:
         change(nodes, nodes[1], "add", nodes[4])
 
 
+@pytest.mark.slow
 def test_change_waits_for_a_leader_that_is_being_elected() -> None:
     """A change waits for a leader transfer or an election in progress, instead of being refused for lack of a
     quorum.
@@ -566,6 +571,7 @@ def test_change_waits_for_a_leader_that_is_being_elected() -> None:
     assert "add" in change(nodes, nodes[2], "add", nodes[4])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["add", "move"])
 def test_dead_node_gets_no_replica(action: str) -> None:
     """A change that would put a replica on a dead node is refused."""
@@ -651,6 +657,7 @@ def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     assert "bad_request_from_node" in node.observer.names()
 
 
+@pytest.mark.slow
 def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
     """A metadata change whose response is lost is checked by a read, and not applied twice."""
     nodes = four()
@@ -855,6 +862,7 @@ def test_transfer_of_leadership_is_waited_for() -> None:
     assert "already" in administer(nodes, nodes[3].administration.transfer_leader(SHARD, NodeId(2)))
 
 
+@pytest.mark.slow
 def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
     """A leader transfer to a dead node ends with an unknown outcome within its timeout."""
     nodes = InProcessCluster(3)

@@ -60,6 +60,7 @@ def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
     return document, copy
 
 
+@pytest.mark.slow
 def test_second_document_is_made_changed_and_spread() -> None:
     """Concurrent updates of a second replicated document both apply and reach every node, even one that misses all
     pushes.

@@ -140,6 +140,7 @@ def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyP
     assert b"v" == value(nodes, leader)
 
 
+@pytest.mark.slow
 def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
     """If only two replicas are up and they differ, the one that fails its own verification is rebuilt from its
     checkpoint and log.
@@ -191,6 +192,7 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: p
     assert "snapshot_installed" in followers[1].observer.names()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power_cut", [False, True])
 def test_state_that_differed_does_not_come_back_after_a_restart(power_cut: bool) -> None:
     """A replica whose intact checkpoint differs from the majority's state refuses it for good, from the verdict on."""
@@ -290,6 +292,7 @@ def test_majority_is_of_all_voters(states: str, expected: bytes | None) -> None:
     assert expected == state_of_majority(responses | {ReplicaId(99): b"learner"}, voters)
 
 
+@pytest.mark.slow
 def test_leader_that_comes_back_does_not_tell_of_an_old_difference() -> None:
     """A re-elected leader has forgotten the undecided difference that it saw in its earlier term."""
     nodes, leader, followers = written()

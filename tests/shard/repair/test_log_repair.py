@@ -194,6 +194,7 @@ def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bo
         assert any("an unknown index" in problem for problem in problems(nodes))
 
 
+@pytest.mark.slow
 def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
     """A leader that finds its own log damaged while catching up a follower keeps serving, and sends a checkpoint
     instead.

@@ -53,6 +53,7 @@ def with_third_behind(count: int = 3) -> InProcessCluster:
     return nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [restart_without_state, restart_verifying])
 def test_follower_without_a_state_has_the_longest_log_while_the_leader_is_dead(
     restart: Callable[[InProcessNode], None],
@@ -84,6 +85,7 @@ def test_shard_stops_if_the_log_is_not_offered(monkeypatch: pytest.MonkeyPatch) 
     assert not any(node.leads() for node in nodes)
 
 
+@pytest.mark.slow
 def test_divergent_tail_gives_way_to_the_log_of_the_replica_without_a_state() -> None:
     """A former leader replaces its longer tail of uncommitted entries by the offered ones, and never applies its own."""
     nodes = InProcessCluster()
@@ -179,6 +181,7 @@ def test_replica_that_waits_for_a_snapshot_is_reported_once_and_is_not_ready() -
     assert ["states"] == unready(nodes[2])
 
 
+@pytest.mark.slow
 def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A verifying replica is reported, and is neither replaced nor given the leadership, however long it takes."""
     nodes = InProcessCluster()
@@ -201,6 +204,7 @@ def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "snapshot_installed" not in nodes[2].observer.names()
 
 
+@pytest.mark.slow
 def test_shard_whose_replicas_are_all_verifying_has_not_lost_its_quorum() -> None:
     """After a power cut of all nodes, `status` says that the replicas are verifying, and advises no recovery."""
     nodes = InProcessCluster()

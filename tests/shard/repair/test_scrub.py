@@ -92,6 +92,7 @@ def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
     assert b"v" == value(nodes, nodes.make_leader(node))
 
 
+@pytest.mark.slow
 def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     """The scrub repairs a damaged live record that nobody reads, and `status` advises to check the disk."""
     nodes, node = scrubbing()
@@ -103,6 +104,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
 
 
+@pytest.mark.slow
 def test_write_that_only_the_page_cache_has_is_found() -> None:
     """The scrub reads the disk, not the page cache, and so finds a write that was lost."""
     nodes, node = scrubbing()
@@ -116,6 +118,7 @@ def test_write_that_only_the_page_cache_has_is_found() -> None:
     assert 1 == len(findings(node))
 
 
+@pytest.mark.slow
 def test_disk_that_is_damaged_below_cached_pages_is_repaired_from_them() -> None:
     """A sole replica whose file is wrong only on the disk replaces it from the page cache, and survives a power cut."""
     nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
@@ -174,6 +177,7 @@ def test_check_of_a_checkpoint_retains_nothing() -> None:
     assert [Unavailable] == [type(outcome) for outcome in outcomes]
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.MonkeyPatch) -> None:
     """If ascending keys arrive faster than they are read, a retained commit is added up instead, which finds a wrong
@@ -245,6 +249,7 @@ def test_files_that_go_while_they_are_read_are_no_damage(monkeypatch: pytest.Mon
         assert PIECE_BYTES < float(str(fields["bytes"])) <= rate * (float(str(fields["seconds"])) + 0.1)
 
 
+@pytest.mark.slow
 def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scrubbing records that each cost a 1 ms page fault does not stall the event loop."""
     nodes = InProcessCluster(1, scrub_bytes_per_second=2 << 20)
@@ -286,6 +291,7 @@ def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
     assert [] == list(steps)
 
 
+@pytest.mark.slow
 def test_shortage_of_descriptors_is_no_damage() -> None:
     """Running out of file descriptors during a scrub is not reported as damage."""
     nodes, node = scrubbing()
@@ -307,6 +313,7 @@ def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
     assert "scrub_finished" not in node.observer.names()
 
 
+@pytest.mark.slow
 def test_opening_an_empty_shard_counts() -> None:
     """Opening an empty shard counts against the scrub's rate, so that many of them are not scrubbed in one burst."""
     nodes = InProcessCluster(1, shards=4, scrub_bytes_per_second=8 * FILE_BYTES)

@@ -88,6 +88,7 @@ def test_replay_keeps_the_bounds_that_serving_kept() -> None:
     assert HISTORY_BYTES < max(held) < HISTORY_BYTES + 1.5 * TURN_BYTES
 
 
+@pytest.mark.slow
 def test_follower_that_catches_up_applies_in_steps() -> None:
     """A follower that has missed costly entries reaches the leader's state with the same bound on each turn."""
     nodes = InProcessCluster(3, apply_bytes_per_turn=TURN_BYTES)
@@ -133,6 +134,7 @@ def test_replicas_take_entries_from_the_log_only_while_few_wait(monkeypatch: pyt
     assert 0 == len(node.engine.pending)
 
 
+@pytest.mark.slow
 def test_flush_waits_for_the_end_of_an_entry() -> None:
     """A flush that is asked for in the middle of an entry stores the state at that entry's end."""
     nodes, node = one_node(memtable_bytes=1)
@@ -155,6 +157,7 @@ def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
     assert [current] == [each and each.index for each in flushed]
 
 
+@pytest.mark.slow
 def test_stop_in_the_middle_of_an_entry_loses_nothing() -> None:
     """Half an entry is not taken for a clean state: the next start applies the entry exactly once."""
     nodes, node = one_node()
@@ -167,6 +170,7 @@ def test_stop_in_the_middle_of_an_entry_loses_nothing() -> None:
     assert AppendResult(102, len(VALUE) + 100) == nodes.ask(node, Append(b"trail", b"")).result  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:
     """The snapshot includes the entries that waited, so none of them is applied to its state."""
     nodes, follower = follower_in_mid_entry()
@@ -198,6 +202,7 @@ def test_work_counts_towards_the_next_checkpoint() -> None:
     assert node.replica().checkpoint_log_bytes - before > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [TimeToLive(b"trail"), Scan(b"", None, 1, count_only=True)], ids=["ttl", "count"])
 def test_reads_that_return_little_count_with_what_they_read(read: Operation) -> None:
     """A read that verifies a large value and does not return it uses up the turn as a get of that value does."""

@@ -76,6 +76,7 @@ def test_first_read_sees_the_deferred_entries(follower: InProcessNode, reader: s
     assert (bytes(value_bytes), 0) == (result.entry.value, follower.engine.pending.read_counts.redirected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", READERS)
 def test_follower_with_a_reader_defers_nothing(follower: InProcessNode, reader: str) -> None:
     """Entries are applied at once for as long as a wait for a lock may last."""
@@ -84,6 +85,7 @@ def test_follower_with_a_reader_defers_nothing(follower: InProcessNode, reader: 
     assert [0] * 5 == lags(follower, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("reader", READERS)
 def test_build_that_ignores_readers_is_caught(follower: InProcessNode, reader: str) -> None:

@@ -89,6 +89,7 @@ def test_follower_serves_scans(nodes: InProcessCluster) -> None:
     assert ([b"k", b"l"], 1) == ([entry.key for entry in page.entries], counts(nodes[FOLLOWER]).by_follower)
 
 
+@pytest.mark.slow
 def test_reads_of_many_shards_leave_in_one_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads of eight shards make one request for each shard, and all of these leave together."""
     nodes = InProcessCluster(3, shards=8)
@@ -186,6 +187,7 @@ def test_follower_that_is_far_behind_redirects_at_once(nodes: InProcessCluster) 
     assert (b"new", 1) == (value(nodes.get(follower, b"k")), counts(follower).by_follower)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["stalled disk", "lost response"])
 def test_read_that_waits_for_a_whole_tick_goes_to_the_leader(nodes: InProcessCluster, fault: str) -> None:
     """A read that a follower cannot serve soon is redirected, and the follower takes none for an election timeout."""
@@ -205,6 +207,7 @@ def test_read_that_waits_for_a_whole_tick_goes_to_the_leader(nodes: InProcessClu
     assert (b"new", 1) == (value(nodes.get(follower, b"k")), counts(follower).by_follower)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no state", "lost state", "damaged log", "full log", "slow log", "stopped"])
 def test_impaired_follower_forwards_without_asking(nodes: InProcessCluster, fault: str) -> None:
     """A follower whose state or log is unfit forwards a read at once, and requests no read index."""
@@ -282,6 +285,7 @@ def test_reads_go_to_a_leader_that_does_not_know_the_time_yet(nodes: InProcessCl
     assert b"old" == value(asked)
 
 
+@pytest.mark.slow
 def test_follower_that_is_about_to_install_a_snapshot_accepts_no_reads(nodes: InProcessCluster) -> None:
     """A follower leaves reads to the leader from the moment at which it has accepted a snapshot."""
     replica, now_ns = nodes[FOLLOWER].replica(), nodes[FOLLOWER].clock.monotonic_ns()

@@ -32,6 +32,7 @@ def after_round_trips(number: int, operation: Operation, round_trip_ms: float) -
     return nodes[number]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("round_trip_ms", "value_bytes", "entries"), [(0, 1, 2), (3, 1, 6), (50, 1, BATCHES_MAX), (50, 4096, 2)]
 )
@@ -44,6 +45,7 @@ def test_small_entries_in_flight_grow_with_the_round_trip(round_trip_ms: float, 
     assert all(write.replies for write in writes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 3], ids=["leader", "follower"])
 @pytest.mark.parametrize(("round_trip_ms", "rounds"), [(0, 1), (0.9, 1), (1, 4), (50, BATCHES_MAX)])
 def test_rounds_in_flight_grow_with_the_round_trip(number: int, round_trip_ms: float, rounds: int) -> None:

@@ -1,5 +1,7 @@
 """A read that waits for the disk gets one right reply, whatever happens to its replica meanwhile."""
 
+import pytest
+
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, at_end_nothing_in_flight
 from tests.framework.nodes.replica_state import KEY, machine_of, make_cold, value
@@ -13,6 +15,7 @@ def with_cold_key() -> tuple[InProcessCluster, InProcessNode]:
     return nodes, nodes.lead()
 
 
+@pytest.mark.slow
 def test_damaged_cold_record_is_never_served() -> None:
     """The read finds the damage once its page has arrived, and the replica is repaired."""
     nodes, leader = with_cold_key()

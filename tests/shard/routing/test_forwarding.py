@@ -77,6 +77,7 @@ results: st.SearchStrategy[Result | RaftCacheError] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(sent=requests, now_ns=st.integers(0, 10**12))
 def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> None:
     """Forwarded requests round-trip, except that the token becomes the position and the deadline the remaining time."""

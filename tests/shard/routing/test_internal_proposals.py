@@ -77,6 +77,7 @@ def test_a_proposal_ends_with_its_term() -> None:
         assert before == aborted_split_of(leader)
 
 
+@pytest.mark.slow
 def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
     """An internal proposal during a leader transfer fails with `NotLeader`, and does not reach the new leader."""
     nodes = InProcessCluster(3)

@@ -47,6 +47,7 @@ def pass_ms(nodes: InProcessCluster, ms: int) -> None:
     nodes.tick(ms * NS_PER_MS // nodes.settings.raft.tick_ns)
 
 
+@pytest.mark.slow
 def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
     """A lease's remaining time, renewed through a follower, is neither shortened nor restarted by a failover."""
     lease = result_of(nodes, nodes[2], Lock(b"l", 20_000)).claim
@@ -59,6 +60,7 @@ def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
     assert 20_000 <= left_ms + (nodes[2].clock.monotonic_ns() - renewed_ns) // NS_PER_MS <= 20_500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_release_wakes_the_next_waiter_and_observers(nodes: InProcessCluster, number: int) -> None:
     """Releasing a lock wakes the next waiter and the observers without a tick, and waiting writes nothing to the
@@ -142,6 +144,7 @@ def test_keep_alives_take_no_space_in_the_history(nodes: InProcessCluster) -> No
     assert 0 < held_bytes == histories.held_bytes
 
 
+@pytest.mark.slow
 def test_owners_and_namespaces_reach_the_leader_from_a_follower(nodes: InProcessCluster) -> None:
     """Requests that a follower forwards keep their user, and a waiter there is woken by its own namespace's lock."""
     follower, ada = nodes[2], Requester(UserId(1))

@@ -314,6 +314,7 @@ def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[...
         assert all(isinstance(each.result, (GetResult, WriteResult)) for each in asked)
 
 
+@pytest.mark.slow
 def test_reads_wait_until_their_index_is_applied() -> None:
     """Pitfall 15: reads on a new leader wait until it has applied all that the previous leader acknowledged."""
     nodes = InProcessCluster(3, committed_bytes_max_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
@@ -738,6 +739,7 @@ def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
             assert all(isinstance(each.result, WriteResult) for each in asked), [each.result for each in asked]
 
 
+@pytest.mark.slow
 def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None:
     """Many requests that wait for a leader are not sent around with every tick."""
     nodes = InProcessCluster(4, leader_timeout_ms=60_000)
@@ -759,6 +761,7 @@ def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None
     assert all(isinstance(each.result, WriteResult) for each in asked)
 
 
+@pytest.mark.slow
 def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests for a known but unreachable leader are not encoded and sent again on every tick."""
     nodes = InProcessCluster(3)
@@ -775,6 +778,7 @@ def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pyt
         assert all(isinstance(each.result, WriteResult) for each in asked)
 
 
+@pytest.mark.slow
 def test_payloads_for_other_nodes_fit_their_frames() -> None:
     """Forwarded requests are split to fit the frame size, and responses with large values go alone."""
     nodes = InProcessCluster(3, frame_bytes_max=256 << 10)
@@ -792,6 +796,7 @@ def test_payloads_for_other_nodes_fit_their_frames() -> None:
         assert len(sizes) >= 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> None:
     """Many requests for large values are read a few at a time, as their replies are taken."""
@@ -882,6 +887,7 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
         assert "a bug" in node.replica().stopped
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stale read that triggers a bug fails after stopping one replica, and is not retried on the others."""
@@ -1275,6 +1281,7 @@ def test_write_that_waits_for_a_leader_transfer_has_had_no_effect() -> None:
         assert isinstance(asked.result, DeadlineExpired)
 
 
+@pytest.mark.slow
 def test_batches_beyond_the_end_of_a_log_are_forgotten_once_they_are_answered() -> None:
     """A deposed leader forgets batches beyond the end of its truncated log once their requests have replies."""
     nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1)

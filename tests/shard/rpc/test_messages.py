@@ -37,6 +37,7 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
     assert "" == node.fatal_reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_only_a_leader_reports_the_members_of_its_group(is_leader: bool) -> None:
     """Only a leader reports its group's members, because a follower's may be outdated and replicas are deleted on this
@@ -75,6 +76,7 @@ def test_endlessly_nested_metadata_is_refused(rpc: Rpc[bytes, None], epoch: byte
     assert [True] == [isinstance(outcome, RaftCacheError) for outcome in outcomes]
 
 
+@pytest.mark.slow
 def test_only_the_rpcs_of_init_and_join_are_open_to_nodes_of_no_cluster() -> None:
     """The number of an RPC decides that, so no other module may take one from that range."""
     open_modules = {

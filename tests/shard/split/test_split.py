@@ -92,6 +92,7 @@ def is_open(operation: Operation) -> bool:
     return isinstance(operation, OpenShard)
 
 
+@pytest.mark.slow
 def test_children_serve_all_keys_and_the_parent_is_removed_later() -> None:
     """After a split each key is served by the child of its slot. The parent's replicas go after `split.retention`."""
     nodes = loaded(1500)
@@ -125,6 +126,7 @@ def test_child_opens_under_its_preferred_leader_although_another_was_elected() -
     assert preferred is nodes.lead(UPPER)
 
 
+@pytest.mark.slow
 def test_writes_during_the_copy_reach_the_children() -> None:
     """A key that changes after it was copied is copied again."""
     nodes = loaded()
@@ -209,6 +211,7 @@ def test_new_rate_limit_takes_effect_at_once() -> None:
     assert JobState.DONE is nodes.end_of(job, ticks=5).state
 
 
+@pytest.mark.slow
 def test_writes_are_slowed_for_slow_children_but_not_for_silent_ones() -> None:
     """Writes that outrun the copy wait for a batch that takes as long as the last one, but not for much longer."""
     nodes = loaded(0, split_batch_bytes=4 << 10)
@@ -331,6 +334,7 @@ def test_children_open_on_full_disks() -> None:
     assert [GetResult] * 2 == [type(nodes.get(nodes[1], key).result) for key in (LOW_KEY, HIGH_KEY)]
 
 
+@pytest.mark.slow
 def test_closed_parent_answers_retries_and_proves_the_others_had_no_effect() -> None:
     """A write in a session of the parent gets its saved reply, or `WrongShard`. Once the parent is gone, its session
     has expired.
@@ -455,6 +459,7 @@ def test_cancel_counts_until_the_parent_closes(step: Callable[[Operation], bool]
     assert isinstance(nodes.put(nodes[1], LOW_KEY).result, WriteResult)
 
 
+@pytest.mark.slow
 def test_lost_change_costs_the_split_and_no_data() -> None:
     """If a changed record is not copied again, the checksums differ, the job fails, and the parent goes on serving."""
     nodes = loaded()
@@ -518,6 +523,7 @@ def test_ascending_keys_cannot_outrun_the_copy(rate: str, monkeypatch: pytest.Mo
     assert JobState.DONE is nodes.job(job).state
 
 
+@pytest.mark.slow
 def test_slots_are_served_while_the_catalog_has_no_leader() -> None:
     """A node without a replica routes to the children although the catalog cannot record the split."""
     nodes = loaded()

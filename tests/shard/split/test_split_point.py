@@ -1,5 +1,6 @@
 """A shard's leader finds the slot at which its records or its requests divide most evenly."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -61,6 +62,7 @@ def test_batch_is_sampled_as_its_puts_and_forgotten_after_two_periods() -> None:
     assert {} == sampler.samples()
 
 
+@pytest.mark.slow
 def test_leader_reports_its_records_and_the_reads_of_its_followers() -> None:
     """Only the leader responds. It has a point by load once enough requests were served, at whichever replica."""
     nodes = SplitCluster()

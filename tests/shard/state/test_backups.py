@@ -109,6 +109,7 @@ def test_a_backup_is_not_continued_from_another_copy_after_a_power_cut(nodes: In
     assert ask(nodes, "read", SHARD, node.node, copy=new, offset=0)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_a_released_copy_retains_no_pages(nodes: InProcessCluster, is_taken: bool) -> None:
     """That also holds if its flush was still running."""
@@ -208,6 +209,7 @@ def test_a_disk_that_hangs_during_a_read_leaves_the_backup_to_another_node(
         ask(nodes, "read", SHARD, node.node, copy=copy, offset=0)
 
 
+@pytest.mark.slow
 def test_a_stuck_disk_leaves_the_backup_to_another_node(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +239,7 @@ def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypa
 # --- Restoring ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster) -> None:
     """Clients are refused until a restore completes, and a restore resumes after a power cut with the same
     revisions.
@@ -278,6 +281,7 @@ def test_only_a_new_cluster_takes_a_restore(nodes: InProcessCluster) -> None:
         begin(other, BACKUP + 1)
 
 
+@pytest.mark.slow
 def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: InProcessCluster) -> None:
     """A cluster whose keys have all expired or been deleted accepts a restore."""
     leader = nodes.lead()
@@ -329,6 +333,7 @@ def closed() -> InProcessCluster:
     return nodes
 
 
+@pytest.mark.slow
 def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: InProcessCluster) -> None:
     """No node takes a write or reports a key as absent before the restore is complete, also after a power cut."""
     for restarted in (False, True):
@@ -389,6 +394,7 @@ def test_no_old_watcher_is_fooled(nodes: InProcessCluster) -> None:
     assert "COMPACTED" in str(old.last)
 
 
+@pytest.mark.slow
 def test_no_old_session_is_fooled(nodes: InProcessCluster) -> None:
     """A session id from another cluster is refused as expired after a restore."""
 

@@ -70,6 +70,7 @@ def test_log_past_its_limit_keeps_no_trailing_part() -> None:
     assert newest.index == node.replica().log.start_index
 
 
+@pytest.mark.slow
 def test_one_checkpoint_at_a_time(begun: Begun) -> None:
     """A node takes only one checkpoint at a time, however many shards are due."""
     nodes = InProcessCluster(1, shards=3, log_bytes_per_checkpoint=1)
@@ -393,6 +394,7 @@ def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -
     assert not node.scheduler.blocking
 
 
+@pytest.mark.slow
 def test_damaged_checkpoint_is_never_sent() -> None:
     """A leader whose checkpoint is damaged finds that out when it copies it, and fetches a state instead of sending it."""
     nodes = InProcessCluster(3)

@@ -221,6 +221,7 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
     assert replica is not node.replica()
 
 
+@pytest.mark.slow
 def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
     """A shutdown between two slices stores the whole state, so the next start has nothing to replay."""
     nodes = InProcessCluster(1)
@@ -238,6 +239,7 @@ def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
     assert applied == node.replica().raft.applied
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint holds exactly the state at its start, although entries are applied between its slices."""
     nodes = InProcessCluster(1)

@@ -11,6 +11,7 @@ from tests.framework.nodes.cluster import InProcessCluster, administer
 from tests.framework.nodes.replica_state import checkpoint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("namespace", "at_split_limit", "at_compaction_limit"),
     [

@@ -60,6 +60,7 @@ def discards(node: InProcessNode) -> int:
     return len(node.observer.of("state_discarded"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free_bytes", "expected"), [(STATE_BYTES // 2, 1), (3 * STATE_BYTES, 0)])
 def test_outdated_state_is_discarded_only_for_lack_of_room(free_bytes: int, expected: int) -> None:
     """The follower catches up either way, and reports no damage."""
@@ -71,6 +72,7 @@ def test_outdated_state_is_discarded_only_for_lack_of_room(free_bytes: int, expe
     assert (expected, []) == (discards(nodes[3]), nodes[3].observer.of("damage_found"))
 
 
+@pytest.mark.slow
 def test_state_stays_if_the_snapshot_would_not_fit_in_its_place() -> None:
     """The node says how much space it lacks."""
     nodes = filled()
@@ -115,6 +117,7 @@ def test_next_leader_takes_over_from_a_sender_that_dies(deleted: bool) -> None:
     assert b"new" == value(nodes, nodes[3])
 
 
+@pytest.mark.slow
 def test_sender_that_turns_out_to_be_damaged_is_replaced() -> None:
     """The third voter's state repairs both."""
     nodes = filled()
@@ -143,6 +146,7 @@ def test_two_of_five_voters_discard_at_once_and_two_others_die() -> None:
     assert b"new" == value(nodes, nodes[4])
 
 
+@pytest.mark.slow
 def test_leader_learns_the_commit_index_from_a_follower_without_a_state() -> None:
     """Otherwise it could take no checkpoint that is recent enough for the follower, whose acknowledgement it needs."""
     nodes = filled()
@@ -161,6 +165,7 @@ def test_leader_learns_the_commit_index_from_a_follower_without_a_state() -> Non
     assert b"new" == value(nodes, nodes.lead())
 
 
+@pytest.mark.slow
 def test_damaged_state_stays_until_two_other_voters_have_a_state() -> None:
     """The sender alone is not enough, because it may turn out to be damaged too."""
     nodes = filled()
@@ -175,6 +180,7 @@ def test_damaged_state_stays_until_two_other_voters_have_a_state() -> None:
     assert 1 == discards(nodes[3])
 
 
+@pytest.mark.slow
 def test_outdated_state_stays_while_the_log_of_a_damaged_voter_continues_it() -> None:
     """Together the two are the only copy besides the leader's. It goes once the damaged voter is repaired."""
     nodes = filled()
@@ -197,6 +203,7 @@ def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> obje
     return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size)
 
 
+@pytest.mark.slow
 def test_lack_of_room_is_not_reported_once_the_transfer_has_begun() -> None:
     """The discard has ended it."""
     nodes = filled()
@@ -207,6 +214,7 @@ def test_lack_of_room_is_not_reported_once_the_transfer_has_begun() -> None:
     assert {} == nodes[3].engine.snapshots.failures()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("also", ["nothing", "is rebuilt", "compacts its log"])
 def test_state_stays_if_the_follower_catches_up_while_it_asks(also: str) -> None:
     """It may have acknowledged the snapshot's last entry meanwhile."""
@@ -230,6 +238,7 @@ def test_state_stays_if_the_follower_catches_up_while_it_asks(also: str) -> None
     assert nodes[3].replica().state.is_open
 
 
+@pytest.mark.slow
 def test_snapshot_that_is_being_installed_is_not_discarded_for_a_later_one() -> None:
     """The responses about the later one arrive between the transfer and the installation."""
     nodes = filled()
@@ -357,6 +366,7 @@ def test_sender_survives_a_power_cut_after_every_chunk(chunks: int, monkeypatch:
     nodes.until(nodes.caught_up, "the snapshot")
 
 
+@pytest.mark.slow
 def test_two_transfers_do_not_count_on_the_same_space() -> None:
     """The second one waits, and keeps its state. A transfer ends if something else takes its space."""
     nodes = filled(shards=2)

@@ -105,6 +105,7 @@ def nodes() -> BusyCluster:
     return BusyCluster()
 
 
+@pytest.mark.slow
 def test_backup_from_a_follower_slows_the_leaders_writes(nodes: BusyCluster) -> None:
     """The backup is read to its end, writes go on all the time, and a good part of the room stays free."""
     nodes.leave_room(nodes.follower)

@@ -19,6 +19,7 @@ from tests.framework.nodes.watch_cluster import LEADER, WITHOUT_REPLICA, cluster
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
 def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int) -> None:
     """A watcher can resume at the oldest kept change, and gets COMPACTED one change earlier (etcd #18089, #19179)."""
@@ -148,6 +149,7 @@ def test_a_malformed_page_is_fetched_again_from_another_node(data: bytes) -> Non
     assert targets[0] != targets[1]
 
 
+@pytest.mark.slow
 def test_large_values_are_watched_although_they_exceed_the_history() -> None:
     """They get room on top of it, which small changes do not."""
     nodes = cluster(watch_history_bytes=CHUNK_BYTES)

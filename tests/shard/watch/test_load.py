@@ -49,6 +49,7 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
     assert (1500, {1500}) == (len(stream.keys()), asked)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Matching many watched ranges against many changes is spread over several event-loop iterations."""

@@ -45,6 +45,7 @@ def begin_long_entry(nodes: InProcessCluster) -> None:
     nodes.until(lambda: is_applying(nodes[FOLLOWER]), "the entry")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [LEADER, FOLLOWER, WITHOUT_REPLICA])
 def test_a_watcher_of_other_keys_goes_on(nodes: InProcessCluster, at: int) -> None:
     """It does not end, although the entry's changes exceed the history."""
@@ -58,6 +59,7 @@ def test_a_watcher_of_other_keys_goes_on(nodes: InProcessCluster, at: int) -> No
     assert ("", [b"quiet"]) == (stream.last.error.reason, stream.keys())
 
 
+@pytest.mark.slow
 def test_a_follower_that_is_cut_off_says_so(nodes: InProcessCluster) -> None:
     """Progress in the entry does not stand in for a leader."""
     stream = watching(nodes[FOLLOWER], key=b"quiet")

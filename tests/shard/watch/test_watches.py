@@ -77,6 +77,7 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     assert put_many(nodes, 2, 1) == resumed(nodes[OTHER], stream).keys()
 
 
+@pytest.mark.slow
 def test_a_restarted_node_borrows_the_history_of_another() -> None:
     """A watcher resumes on a restarted node, which fetches the missing history from another node."""
     nodes = cluster()
@@ -90,6 +91,7 @@ def test_a_restarted_node_borrows_the_history_of_another() -> None:
     assert keys == resumed(nodes[FOLLOWER], stream).keys()
 
 
+@pytest.mark.slow
 def test_a_watcher_outlives_the_replica_under_it() -> None:
     """A watcher misses no event when its node's replica moves away and the local history is freed."""
     nodes = cluster()
@@ -133,6 +135,7 @@ def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> No
     assert keys == deaf.keys() + resumed(nodes[at], deaf).keys()
 
 
+@pytest.mark.slow
 def test_a_large_revision_travels_in_pieces() -> None:
     """A large revision is split into fragments between nodes and to the client, and only the last one has a
     position.

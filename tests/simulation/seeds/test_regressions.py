@@ -91,6 +91,7 @@ def follower_of(world: World) -> SimulatedNode:
     )
 
 
+@pytest.mark.slow
 def test_a_backlog_is_applied_without_waiting_for_ticks() -> None:
     """A replica that comes back applies page after page (`committed_bytes_max_per_ready`), and not one page per heartbeat."""
     world = started(calm_plan(with_settings(EngineSettings(), committed_bytes_max_per_ready=1)), writes=50)
@@ -120,6 +121,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     assert not world.checker._survives(raft.id, Index(raft.last_index + 1), raft.term)
 
 
+@pytest.mark.slow
 def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
     """The checker takes a read error for damage, and so accepts the vote floor that it causes."""
     world = started(calm_plan(EngineSettings()), writes=5)
@@ -142,6 +144,7 @@ def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
     assert not replica.is_leader
 
 
+@pytest.mark.slow
 def test_a_shard_that_answers_slowly_is_alive() -> None:
     """The liveness probe succeeds in a shard in which every write takes longer than its first timeout."""
     world = started(calm_plan(with_settings(EngineSettings(), election_timeout_ticks=20)))
@@ -219,6 +222,7 @@ def test_a_wall_clock_that_is_set_back_stays_after_1970() -> None:
         assert node.clock.wall_ms() > 0
 
 
+@pytest.mark.slow
 def test_a_backup_copy_is_overdue_only_if_its_node_forgot_it() -> None:
     """A backup copy may retain more than a checkpoint. The checker reports one that its node has lost track of."""
     world = started(calm_plan(with_settings(EngineSettings(), retained_bytes_min=1)))

@@ -91,6 +91,7 @@ def test_a_broken_split_is_caught(name: str) -> None:
     assert_caught(name, SPECIAL_PLANS[BUGS[name].habitat], by=kind, first_seed=first)
 
 
+@pytest.mark.slow
 def test_only_fresh_seeds_split_shards() -> None:
     """A good share of the fresh seeds splits shards, and no seed that other tests name does."""
     assert 10 <= sum(draw_plan(FIRST_FRESH_SEED + each).split_every_ms > 0 for each in range(40)) <= 30

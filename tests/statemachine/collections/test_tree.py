@@ -87,6 +87,7 @@ def test_random_changes_match_a_list(change: object, seed: int) -> None:
         assert model == items_of(stored.open().trees[0], 0, stored.open().length())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_field_map_matches_a_dictionary(seed: int) -> None:
     """A map keeps its fields while it gains and loses pages, and removing a field never raises its footprint."""

@@ -117,6 +117,7 @@ def test_a_full_table_refuses_new_keys_and_leaves_room_for_other_users() -> None
     assert applied + 2 == write(shard, keys[-1], at_ms=TTL_MS * 11 // 10).value
 
 
+@pytest.mark.slow
 def test_keys_last_for_their_ttl_whenever_a_replica_restarts() -> None:
     """Two replicas get random keys with different TTLs. One restarts often, and both store the same records."""
     random, shard, restarting, now_ms = Random(1), Shard(), Shard(), 1000
@@ -143,6 +144,7 @@ def test_keys_last_for_their_ttl_whenever_a_replica_restarts() -> None:
     assert ([], 0, {}, 0) == (list(shard.records.scan(b"W", None)), index.used_bytes, index.bytes_by_user, index.hash)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_max", [40_000, 1 << 20])
 def test_a_run_of_puts_has_the_effect_of_single_ones(bytes_max: int) -> None:
     """The runs have two users, and some have a retry or a duplicate, or fill the table."""
@@ -181,6 +183,7 @@ def test_a_run_writes_only_the_slots_of_its_shard() -> None:
     assert (1, "WRONG_SHARD") == (shard.machine.revision, results[-1].reason)
 
 
+@pytest.mark.slow
 def test_the_index_finds_every_key_and_stops_growing() -> None:
     """Its hash tables are rebuilt many times while keys come and expire."""
     table, first = Shard().machine.table.idempotency, token(0, idempotency_ttl_ms=100)

@@ -21,6 +21,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS, st.integers(1, 3))
 @example([("put", b"a", b"1"), ("freeze", b"", b""), ("delete", b"a", b"")], 1)
 @example([("put", b"a", b"1"), ("delete", b"a", b""), ("put", b"a", b"2")], 1)

@@ -57,6 +57,7 @@ def test_order_of_many_blocks_is_that_of_a_sorted_set(seed: int) -> None:
     assert [b"soonest"] == order.first(7, 9)
 
 
+@pytest.mark.slow
 def test_queues_find_every_key_while_their_table_grows() -> None:
     """`KeyQueues` agrees with a dict on which keys it has and in what order, while keys come and go."""
     rng, queues, model = random.Random(1), KeyQueues(2), dict[bytes, None]()

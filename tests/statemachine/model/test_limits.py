@@ -71,6 +71,7 @@ def test_operations_of_a_whole_shard_have_no_slot(operation: Operation) -> None:
     assert Slot(-1) == operation.check(LIMITS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "error", "words"),
     [

@@ -98,6 +98,7 @@ def test_a_long_key_is_renewed_and_expires_by_its_stored_key() -> None:
     shard.assert_verified()
 
 
+@pytest.mark.slow
 def test_long_keys_are_evicted_in_order_and_purged() -> None:
     """Reads at any replica count for the right key, also in a rebuilt order, and a dropped namespace loses its keys."""
     nodes = InProcessCluster(3)

@@ -261,6 +261,7 @@ def test_an_allocation_replaces_only_the_one_before_it(stamp: tuple[int, int], e
     assert (second.allocation if taken else first) == shard.machine.namespaces.allocation
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3000))
 @settings(max_examples=10)
 def test_a_shorter_value_never_counts_for_more(key_bytes: int) -> None:

@@ -60,6 +60,7 @@ def contents(shard: Shard) -> list[tuple[bytes, bytes, int]]:
     return [(each.key, each.value, each.ttl_ms) for each in shard.scan(scan).entries]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from([Delete(b""), Put(b"", b"new"), Touch(b"", 5000)]), max_size=len(KEYS)),
     st.sets(st.sampled_from(KEYS)),
@@ -131,6 +132,7 @@ def test_an_invalid_last_part_refuses_all(data: bytes) -> None:
     assert (True, 5) == (isinstance(result, Failure), len(contents(shard)))
 
 
+@pytest.mark.slow
 def test_a_short_commit_of_large_values_is_applied_in_steps() -> None:
     """Its log entry has a hundred bytes, and the values that it deletes exceed what one step may read."""
     machine = filled(bytes(COMMAND_VALUE_BYTES_CEILING // 4)).machine

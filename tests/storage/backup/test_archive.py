@@ -72,6 +72,7 @@ def test_damage_to_any_file_is_found_and_named(shard: Shard, tmp_path: Path) -> 
         path.write_bytes(whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flipped", "missing", "stale"])
 def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, damage: str) -> None:
     """Saving a damaged state raises `Corruption` and leaves the backup incomplete."""
@@ -124,6 +125,7 @@ def store(archive: BackupArchive, manifest: BackupManifest, shard: Shard) -> Non
     archive.save_shard(manifest, BackupSource(1, 1, 0), stream.blocks_of(stream.pack(shard.records)))
 
 
+@pytest.mark.slow
 def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_path: Path) -> None:
     """When a second process resumes a save that is still running, the first one stops and the backup stays intact."""
     archive = BackupArchive(str(tmp_path), "one")
@@ -151,6 +153,7 @@ def test_a_backup_has_each_slot_exactly_once(tmp_path: Path, slots: list[tuple[i
         archive.finish(manifest, AuthTable())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")])
 def test_a_backup_that_has_lost_a_part_is_not_completed(
     shard: Shard, tmp_path: Path, lose: Callable[[Path], object]

@@ -181,6 +181,7 @@ def test_a_name_without_its_directorys_sync_is_kept_by_some_crashes_only() -> No
     assert outcomes == {(), ("a",), ("b",), ("c",), ("a", "b"), ("b", "c")}
 
 
+@pytest.mark.slow
 def test_unsynced_pages_are_kept_in_any_subset_and_torn_between_sectors() -> None:
     """A later page may survive without an earlier one; within a page, whole sectors are old or new."""
     later_without_earlier = torn = 0

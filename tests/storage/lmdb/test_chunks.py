@@ -43,6 +43,7 @@ def chunk_count(records: LmdbRecords) -> int:
         return reader.meta.records.entries - len(records.keys(b"", b"\xff\xff", 1 << 30))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2_000, pytest.param(20_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("then", ["nothing", "end of a backup", "restart"])
 def test_large_puts_after_mass_deletes_fill_the_free_pages(records: LmdbRecords, count: int, then: str) -> None:

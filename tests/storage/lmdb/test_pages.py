@@ -206,6 +206,7 @@ class ColdDisk:
         return self._pread(descriptor, size, offset)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lo", [b"", b"0"], ids=["whole", "range"])
 @pytest.mark.parametrize("sizes", [[1500], [8200], [1500, 1500, 8200]], ids=["small", "large", "mixed"])
 def test_scan_keeps_many_reads_in_flight(

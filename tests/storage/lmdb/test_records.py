@@ -51,6 +51,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps=STEPS)
 def test_records_behave_as_an_ordered_dict(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, bytes, bytes | None]]

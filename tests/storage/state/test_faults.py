@@ -39,6 +39,7 @@ def large_sender(home: Home, size: int) -> Replica:
     return sender
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", ["checkpoint.json.tmp", "mirror"])
 @pytest.mark.parametrize(
     ("operation", "number", "error"),

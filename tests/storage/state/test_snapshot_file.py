@@ -20,6 +20,7 @@ def stream_of(data: bytes) -> bytes:
     return HEADER_LENGTH.pack(len(seal(HEADER))) + seal(HEADER) + data
 
 
+@pytest.mark.slow
 def test_header_with_any_flipped_bit_is_refused() -> None:
     """No single bit of a snapshot's header can change without notice."""
     for place in range(8 * HEADER_LENGTH.size, 8 * len(stream_of(b""))):

@@ -169,6 +169,7 @@ def test_own_checkpoint_does_not_undo_an_installed_snapshot(home: Home, replica:
     assert (replica.meta, 2) == (receiver.store.newest(), receiver.reopen())
 
 
+@pytest.mark.slow
 def test_snapshot_takes_no_disk_space_and_retains_its_pages_until_it_is_closed(home: Home, replica: Replica) -> None:
     """A snapshot that is read after many writes and checkpoints is unchanged, and afterwards the file stops growing."""
     names, content = home.names(1), read_file(home.disk, replica.store.data_path)

@@ -48,6 +48,7 @@ def test_a_crash_at_any_operation_leaves_the_synced_log_and_at_most_a_prefix_of_
     run_with_crashes(seed, steps=40, crashes=6)
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(20))
 @given(seed=st.integers(0, 2**32))
 def test_a_power_cut_leaves_everything_that_was_synced(seed: int) -> None:
@@ -133,6 +134,7 @@ def test_a_disk_that_lies_about_fdatasync_is_caught(monkeypatch: pytest.MonkeyPa
         some_seed_fails()
 
 
+@pytest.mark.slow
 def test_a_torn_write_into_a_segment_that_was_only_allocated_is_cut() -> None:
     """A crash that tears a batch in a segment without written zeros loses only that batch, and counts as no damage."""
     torn = 0

@@ -277,6 +277,7 @@ def test_recovery_syncs_before_it_believes() -> None:
         machine.open()
 
 
+@pytest.mark.slow
 def test_allocation_ahead_and_writes_do_not_collide(tmp_path: Path) -> None:
     """A thread allocates ahead while the log rolls through segments; every segment has one creator, nothing is lost."""
     machine = os_machine(str(tmp_path))

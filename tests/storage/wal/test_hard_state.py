@@ -119,6 +119,7 @@ def test_one_copy_put_in_place_of_the_other_does_not_pass(disk_and_directory: tu
     assert files.get(R1) == VOTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_crash_at_any_operation_of_a_save_leaves_the_old_or_the_new_state(seed: int) -> None:
     """A crash during `save` leaves the old or the new hard state, and a crash after it leaves the new one."""

@@ -98,6 +98,7 @@ def test_a_damaged_last_batch_leaves_open_floors_until_the_log_is_refilled() -> 
     assert set() == damaged_files(machine)
 
 
+@pytest.mark.slow
 def test_power_cuts_with_torn_and_reordered_sectors_leave_no_floor() -> None:
     """Whichever sectors of three unsynced batches survive a power cut, the log opens with all synced entries and no
     vote floor.

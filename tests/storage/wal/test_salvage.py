@@ -50,6 +50,7 @@ def test_a_gap_concerns_only_the_replicas_that_had_entries_in_it() -> None:
     assert wal.floor(IDLE) is None
 
 
+@pytest.mark.slow
 def test_floor_and_remnants_survive_a_power_cut_at_each_step_of_the_repair() -> None:
     """The vote floor and the entries behind a gap survive a power cut at any step of moving them out of the damaged
     file.

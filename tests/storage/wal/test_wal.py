@@ -506,6 +506,7 @@ def test_the_cluster_may_become_known_later() -> None:
     machine.open(cluster=ClusterId(11)).close()
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(40))
 @given(seed=st.integers(0, 2**32))
 def test_any_sequence_of_writes_reads_back_as_the_model(seed: int) -> None:

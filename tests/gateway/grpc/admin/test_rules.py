@@ -197,6 +197,7 @@ def test_a_restored_role_with_a_long_prefix_stays_editable(monkeypatch: pytest.M
         cluster.call("ChangeRole", name="old", grant=long)
 
 
+@pytest.mark.slow
 def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """An operator raises limits, but only the namespace's admin turns on eviction, lowers its limit, or sets a TTL."""
     cluster.call("CreateNamespace", logins["operator"], name="shop", settings={"keys_max": 100})
@@ -208,6 +209,7 @@ def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str
     cluster.call("ChangeNamespace", logins["operator"], name="shop", settings={"keys_max": 9, "default_ttl_ms": 0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "fields"), [("ReplaceNamespace", "name replacement old_name"), ("RenameNamespace", "name new_name")]
 )
@@ -221,6 +223,7 @@ def test_renaming_a_namespace_needs_the_right_on_all_names(
             cluster.call(method, logins["shop-admin"], **own | {field: "other"})
 
 
+@pytest.mark.slow
 def test_users_see_only_their_namespaces(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """The list is filtered, and the refusal of a name is the same whether the namespace exists or not."""
     cluster.call("CreateNamespace", logins["admin"], name="shop")

@@ -213,6 +213,7 @@ def waiting_batch(scene: Scene, login: Login) -> Client:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reasons"),
     [

@@ -64,6 +64,7 @@ def test_plain_puts_get_the_same_results_as_if_sent_alone(items: list[kv_pb2.Ope
         assert alone.get(item.put.key).entry == together.get(item.put.key).entry
 
 
+@pytest.mark.slow
 @given(st.lists(PLAIN, max_size=4), decorated(), st.lists(PLAIN, max_size=4))
 def test_a_batch_with_more_than_plain_puts_takes_the_general_path(
     before: list[kv_pb2.Operation], one: kv_pb2.Operation, after: list[kv_pb2.Operation]

@@ -48,6 +48,7 @@ def nodes() -> InProcessCluster:
     return nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["its page", "an entry"])
 def test_a_forwarded_read_does_not_overtake_one_that_waits_at_the_follower(
     nodes: InProcessCluster, waits_for: str
@@ -88,6 +89,7 @@ def test_a_read_at_the_follower_does_not_overtake_a_forwarded_one(nodes: InProce
     assert [b"new", b"new"] == pipeline.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize(("kind", "ttl_ms"), [(TtlKind.FIXED, 40), (TtlKind.SLIDING, 60)])
 def test_no_read_overtakes_one_that_needs_an_entry(

@@ -46,6 +46,7 @@ def test_pages_are_the_range_in_order(
     assert [] == keys_in(counts)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sets(st.binary(min_size=1, max_size=2), max_size=8), st.booleans()), min_size=1, max_size=5),
     st.integers(1, 20),

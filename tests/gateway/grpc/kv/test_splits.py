@@ -164,6 +164,7 @@ def test_page_token_survives_two_splits(map_lags: bool, count_only: bool, shard:
     assert ([] if count_only else expected) == keys_in(pages)
 
 
+@pytest.mark.slow
 @BOTH_MAPS
 def test_scan_of_a_closed_shard_reads_its_children(map_lags: bool) -> None:
     """A client whose map still lists the closed shard gets the keys of its slots."""

@@ -244,6 +244,7 @@ async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
 # --- What only the HTTP/2 server has, or can be asked about -----------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_old_connections_end_and_no_call_fails() -> None:
     """A connection is asked to close at its maximum age, and the client reconnects without a failed call."""
     bench = await serving(grpc_settings=GrpcSection(connection_age_max_ms=1))

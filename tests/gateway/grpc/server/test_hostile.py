@@ -141,6 +141,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("path", [PUT, WATCH, b"/a/Missing"], ids=["unary", "stream", "unknown"])
 async def test_a_call_that_is_reset_in_the_same_read_is_never_started(path: bytes, end: str) -> None:
@@ -227,6 +228,7 @@ async def test_settings_flood_cve_2019_9515() -> None:
         assert ENHANCE_YOUR_CALM == await flooded(found, flood, count=10_000)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 async def test_a_setting_repeated_in_one_frame_is_applied_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The windows of all streams are adjusted once per SETTINGS frame, however often it repeats the setting."""

@@ -40,6 +40,7 @@ async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness) ->
         assert [b"v"] * 300 == [(await future).value for future in futures]
 
 
+@pytest.mark.slow
 async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness) -> None:
     """The blocking client handles calls, errors and a pipeline from a thread."""
 

@@ -228,6 +228,7 @@ STREAM_ERRORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", STREAM_ERRORS)
 def test_stream_errors(what: str, bench: Bench) -> None:
     """A stream error resets the stream once, and the connection goes on (§5.4.2)."""

@@ -193,6 +193,7 @@ async def test_an_oversized_message_is_told_the_limit_that_applies(bench: Server
     assert [] == bench.node.submitted
 
 
+@pytest.mark.slow
 async def test_connections_beyond_the_limit_are_not_served(kind: str) -> None:
     """At `connections_max` a further client gets no connection, and the first keeps its own."""
     bench = await serving(kind, limits=LimitsSection(connections_max=1))
@@ -241,6 +242,7 @@ async def test_no_two_servers_share_a_port(bench: ServerHarness) -> None:
 # --- Streams --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_stream_responds_in_order_and_ends_on_half_close(bench: ServerHarness) -> None:
     """Batches on one key act in the order sent; after the client's half-close the stream ends with OK."""
     operations = [[put_item(b"k", b"%d" % number), get_item(b"k")] for number in range(50)]
@@ -367,6 +369,7 @@ async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
     assert (1, 0) == (len(bench.bugs), bench.clients.calls.total)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [pytest.param("__init__", marks=pytest.mark.interpreted), "receive", "half_close"])
 async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch, bench: ServerHarness) -> None:
     """A bug ends the stream without error details, so the client cannot conclude that open batches had no effect."""

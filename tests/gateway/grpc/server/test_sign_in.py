@@ -338,6 +338,7 @@ async def test_strangers_are_evicted_first_when_memory_runs_out(scene: Scene) ->
     assert "0" == await scene.call(user)
 
 
+@pytest.mark.slow
 async def test_a_stranger_that_reads_no_refusals_is_disconnected(scene: Scene) -> None:
     """Unread responses fill only the write buffer of a connection that has not signed in (Redis CVE-2025-21605)."""
     bench = await scene.start()
@@ -391,6 +392,7 @@ async def test_a_user_gets_only_its_share_of_the_connections(scene: Scene) -> No
     assert ["0"] * 7 + ["14"] == [await scene.call(await scene.connect()) for _ in range(8)]
 
 
+@pytest.mark.slow
 async def test_large_calls_of_many_connections_wait_for_memory(scene: Scene) -> None:
     """Their requests, and then their responses, together have several times the limit."""
     bench = await scene.start(in_flight_bytes_max=2 << 20)

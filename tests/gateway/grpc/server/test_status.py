@@ -47,6 +47,7 @@ def test_the_documented_table_is_that_of_the_code() -> None:
     assert expected == documented
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reason", "cls"), ERRORS)
 def test_details_say_what_may_be_concluded(reason: str, cls: type[RaftCacheError]) -> None:
     """Every error has an ErrorInfo with reason, definiteness and metadata, and RetryInfo or BadRequest where they apply."""

@@ -135,6 +135,7 @@ STALLED_HANDSHAKE = b"\x16\x03\x01\x00\x01\x01"
 """A whole TLS record with the first byte of a ClientHello."""
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit connections wait, and come in when one of the silent ones is gone."""
@@ -155,6 +156,7 @@ async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch)
     await bench.stop(0)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 async def test_stalled_handshakes_are_evicted_for_new_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stalled handshakes are closed for new connections, so a few of them cannot keep all clients waiting."""
@@ -175,6 +177,7 @@ async def test_stalled_handshakes_are_evicted_for_new_clients(monkeypatch: pytes
     await bench.stop(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2", "127.0.1.{}"], ids=["same host", "another", "many"])
 async def test_a_client_does_not_wait_behind_stalled_handshakes(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It gets the first handshake that becomes free, although many more have arrived before it."""

@@ -151,6 +151,7 @@ def test_a_waiter_follows_its_database_through_a_flush(kind: str) -> None:
     assert_nothing_waits(servers)
 
 
+@pytest.mark.slow
 def test_a_reader_of_a_stream_follows_its_database_to_another_shard() -> None:
     """The database is replaced, as by a conversion. The new shard's revision is below the one that the reader has seen."""
     servers = RedisServers(1, kind="pinned", shards=2)

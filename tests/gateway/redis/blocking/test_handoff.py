@@ -23,6 +23,7 @@ def ids_of(reply: object) -> list[bytes]:
     return [entry[0] for entry in reply[0][1]]
 
 
+@pytest.mark.slow
 def test_push_and_pop_are_one_commit() -> None:
     """So no node ever shows the element, also if it passes through several lists."""
     servers = RedisServers(kind="pinned")
@@ -35,6 +36,7 @@ def test_push_and_pop_are_one_commit() -> None:
     assert_nothing_waits(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "expected"),
     [
@@ -92,6 +94,7 @@ def test_a_retried_push_that_has_taken_effect_serves_nobody_again() -> None:
     assert ([1], [], b"") == (writer.replies(1), nodes.held, second.received)
 
 
+@pytest.mark.slow
 def test_other_clients_wait_for_the_handoff_but_pushes_do_not() -> None:
     """Pushes share their commit with the pops that they wake, and the oldest client gets the first element."""
     servers = RedisServers(kind="pinned")
@@ -126,6 +129,7 @@ def test_a_slow_node_delays_one_push() -> None:
     assert [[b"q", b"a"], [b"q", b"b"]] == [at_once(each) for each in waiters]
 
 
+@pytest.mark.slow
 def test_a_client_that_hangs_up_during_the_handoff_passes_its_turn_on() -> None:
     """The push does not wait for it, and the next client is served in the same commit."""
     servers = RedisServers(kind="pinned")
@@ -150,6 +154,7 @@ def test_a_refused_push_serves_nobody() -> None:
     assert [b"q", b"c"] == at_once(first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hands_off", [True, False])
 def test_an_entry_wakes_one_consumer_of_each_group(hands_off: bool) -> None:
     """The oldest gets it, also from a new leader. Neither the entry nor its XACK wakes the others."""
@@ -171,6 +176,7 @@ def test_an_entry_wakes_one_consumer_of_each_group(hands_off: bool) -> None:
     assert ([], b"", b"") == (attempts, g3.received, reader.received)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "error"),
     [("XGROUP DESTROY s g", "NOGROUP"), ("DEL s", "NOGROUP"), ("FLUSHDB", "NOGROUP"), ("SET s v", "WRONGTYPE")],

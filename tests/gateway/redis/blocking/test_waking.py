@@ -34,6 +34,7 @@ WAKE_UPS: list[tuple[str, list[Words], object]] = [
 """A blocking command, the commands of which the last wakes it, and its reply."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pinned", pytest.param("sharded", marks=pytest.mark.slow)])
 def test_a_write_wakes_a_client_without_any_time_passing(kind: str) -> None:
     """Each blocking command is woken by every way of filling its key, at the leader's node and at another."""
@@ -90,6 +91,7 @@ def test_waiters_are_served_in_order_and_only_as_many_as_there_are_elements() ->
     assert_nothing_waits(servers)
 
 
+@pytest.mark.slow
 def test_a_woken_client_that_takes_nothing_keeps_its_place_or_passes_its_turn_on() -> None:
     """Another client takes the first element. Later the oldest waiter fails, and the next pops from another key."""
     servers = RedisServers()
@@ -110,6 +112,7 @@ def test_a_woken_client_that_takes_nothing_keeps_its_place_or_passes_its_turn_on
     assert ([b"{t}x", b"c"], [b"{t}q", b"b"]) == (at_once(second), at_once(third))
 
 
+@pytest.mark.slow
 def test_a_write_before_the_leader_knows_the_waiter_is_not_missed() -> None:
     """All readers of a stream get the entry, because `$` means the last id at the first attempt. A pop takes one element."""
     servers = RedisServers()

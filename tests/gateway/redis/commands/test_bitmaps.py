@@ -93,6 +93,7 @@ def test_large_bitmaps_are_read_in_pieces(redis: socket.socket) -> None:
         both.check(f"BITCOUNT {key}", f"BITCOUNT {key} 3 -2 BIT", f"BITPOS {key} {bit}", f"BITPOS {key} {bit} 70000")
 
 
+@pytest.mark.slow
 def test_a_bitmap_is_bounded_like_any_value() -> None:
     """The error names the setting, comes before anything of a transaction or script is written, and spares reads."""
     wire, beyond = RedisServers().connect(), 8 << 20
@@ -134,6 +135,7 @@ def test_the_only_bit_of_a_chunk_can_be_cleared() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_call_pays_once_for_a_chunk_that_it_changes_often() -> None:
     """Otherwise these changes would count as 16 MB."""
     wire = RedisServers().connect()
@@ -141,6 +143,7 @@ def test_a_call_pays_once_for_a_chunk_that_it_changes_often() -> None:
     assert 1001 == wire.pipeline("MULTI", *[f"SETBIT k {at} 1" for at in range(1000)], "BITCOUNT k", "EXEC")[-1][-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_bitmap_that_is_too_long_for_one_step_is_read_by_get(
     monkeypatch: pytest.MonkeyPatch, is_forwarded: bool

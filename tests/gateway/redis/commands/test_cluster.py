@@ -15,6 +15,7 @@ def ports(wire: Wire) -> list[list[int]]:
     return [[node[1] for node in row[2:]] for row in wire.call("CLUSTER SLOTS")]
 
 
+@pytest.mark.slow
 def test_clients_are_sent_to_the_leader() -> None:
     """After READONLY a follower serves reads."""
     servers = RedisServers(kind="sharded")
@@ -31,6 +32,7 @@ def test_clients_are_sent_to_the_leader() -> None:
     assert "ERR This instance has cluster support disabled" == servers.connect().call("CLUSTER SLOTS")
 
 
+@pytest.mark.slow
 def test_a_pinned_database_is_one_shard_with_all_slots() -> None:
     """Every key is redirected to that shard's leader, wherever it goes, and keys of any slots go together."""
     servers = RedisServers(shards=3, kind="pinned")
@@ -47,6 +49,7 @@ def test_a_pinned_database_is_one_shard_with_all_slots() -> None:
         assert [b"OK", 2, 1] == wires[number].pipeline("MSET a 1 b 1", "DBSIZE", "CLUSTER COUNTKEYSINSLOT 3300")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_poll_costs_the_other_nodes_no_pass_over_all_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node is polled by all others, so it responds without the routing table. An unchanged topology is kept."""
@@ -60,6 +63,7 @@ def test_a_poll_costs_the_other_nodes_no_pass_over_all_shards(monkeypatch: pytes
     assert members is topology.members
 
 
+@pytest.mark.slow
 def test_a_master_is_never_listed_as_a_replica() -> None:
     """Clients would leave a node that is also a replica out when they ask all masters."""
     servers = RedisServers(shards=3, kind="sharded")
@@ -112,6 +116,7 @@ def move_slots_to_second_node(servers: RedisServers) -> None:
     servers.until(lambda: not servers.by_node[servers.nodes[1]].services.topology.own_shards)
 
 
+@pytest.mark.slow
 def test_a_scan_keeps_the_slots_with_which_it_began() -> None:
     """The client has finished with their new master. A call may be repeated, but an unknown cursor is an error."""
     servers, (wire, *_) = with_keys_at_first_node()
@@ -135,6 +140,7 @@ def test_a_client_that_knows_old_slots_is_told_so(command: str, nothing: object)
     assert nothing == wire.call(command)
 
 
+@pytest.mark.slow
 def test_nodes_that_disagree_about_the_masters_count_no_keys() -> None:
     """A node that cannot reach the leader lists a stand-in, which does not know of that."""
     servers, (_, stand_in, confused) = with_keys_at_first_node()

@@ -32,6 +32,7 @@ def tables(servers: RedisServers) -> list[KeyTable]:
     return [each.machine.table for each in replicas if each.shard]
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_databases_are_separate_and_a_flush_frees_their_space(kind: str) -> None:
     """No key remains under the old namespace numbers."""
@@ -49,6 +50,7 @@ def test_databases_are_separate_and_a_flush_frees_their_space(kind: str) -> None
     servers.until(lambda: not any(table.usage for table in tables(servers)))
 
 
+@pytest.mark.slow
 def test_no_database_is_created_or_flushed_during_a_restore() -> None:
     """Either would give a namespace another kind or slot than it has in the backup."""
     servers = RedisServers(settings=RedisSection(deadline_ms=500))
@@ -160,6 +162,7 @@ def test_a_scan_survives_other_nodes_writes_and_a_dead_leader(kind: str) -> None
     assert [0, 0] == [wire.connection.client.held_bytes for wire in wires]
 
 
+@pytest.mark.slow
 def test_a_costly_pattern_gets_small_pages() -> None:
     """Matching a full page of long keys would take most of a second."""
     wire = RedisServers().connect()
@@ -187,6 +190,7 @@ def two_databases(servers: RedisServers) -> tuple[Wire, Wire]:
     return zero, one
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_swapdb_exchanges_the_keys_for_all_clients(kind: str) -> None:
     """It wakes blocked clients, aborts a WATCH and invalidates tracked keys. The settings stay."""

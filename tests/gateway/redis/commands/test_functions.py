@@ -39,6 +39,7 @@ def names(wire: Wire) -> list[bytes]:
     return sorted(row[1] for row in wire.call("FUNCTION LIST"))
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_a_function_runs_at_every_node_until_it_is_deleted(kind: str) -> None:
     """It outlasts FLUSHALL and SCRIPT FLUSH, works in MULTI, and comes back from a dump."""
@@ -66,6 +67,7 @@ def test_functions_run_speculatively_and_keep_no_state() -> None:
     assert interpreter._started_count - before < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [pytest.param("FCALL f 1 k", marks=pytest.mark.slow), "FCALL_RO f 1 k"])
 def test_a_node_that_has_missed_a_change_runs_no_old_code(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node gets the shard's log but not the cluster metadata, and then becomes the shard's leader."""
@@ -86,6 +88,7 @@ def test_a_node_that_has_missed_a_change_runs_no_old_code(call: str, monkeypatch
     assert [2] == wire.replies(1)
 
 
+@pytest.mark.slow
 def test_a_change_waits_for_the_leader_of_each_database() -> None:
     """A follower may apply an entry before its leader, which would then still run the old code."""
     servers = RedisServers()

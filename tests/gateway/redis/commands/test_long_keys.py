@@ -46,6 +46,7 @@ def test_a_long_key_holds_a_collection() -> None:
     assert [[TWO], 1, 0] == wire.pipeline("KEYS *", [b"DEL", TWO], "DBSIZE")
 
 
+@pytest.mark.slow
 def test_a_user_with_a_prefix_scans_each_of_its_long_keys_once() -> None:
     """They are too large for one reply, so the cursor must lead from one to the next within their slot."""
     servers = SecuredServers()
@@ -74,6 +75,7 @@ def test_a_key_that_cannot_exist_is_absent() -> None:
     assert [b"v", 1] == wire.pipeline("GET {t}k", "DBSIZE")
 
 
+@pytest.mark.slow
 def test_long_names_are_matched_like_short_ones() -> None:
     """The algorithm for long names agrees with the regular expression."""
     random, agreed = Random(3), set()

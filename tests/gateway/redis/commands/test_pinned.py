@@ -67,6 +67,7 @@ def test_any_keys_go_together_from_the_first_command_on(wire: Wire) -> None:
     )[-1]
 
 
+@pytest.mark.slow
 def test_a_refused_transaction_writes_no_key(wire: Wire) -> None:
     """In a sharded database the other slot would be written."""
     append = [b"APPEND", b"k", bytes(600_000)]
@@ -118,6 +119,7 @@ def pinned_slot_of(wire: Wire) -> int:
     return pinned_slot(wire.connection.client.env.gateway.routes.namespace("redis-0"))
 
 
+@pytest.mark.slow
 def test_a_transaction_is_not_run_on_another_kind_of_database() -> None:
     """It was grouped by slots, and would not be atomic in the pinned database. The next one is."""
     servers = RedisServers(kind="sharded")
@@ -140,6 +142,7 @@ def test_a_connection_notices_that_its_database_is_no_longer_pinned() -> None:
     assert [b"OK", [b"1", b"2"]] == wire.pipeline("MSET a 1 b 2", "MGET a b")
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_build_that_remembers_the_kind_of_a_database_is_caught() -> None:
     """The previous test fails for it."""

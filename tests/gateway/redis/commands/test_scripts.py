@@ -80,6 +80,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None
     assert [] == differing
 
 
+@pytest.mark.slow
 def test_scripts_count_once_when_their_leader_dies() -> None:
     """The leader dies after it has applied the first script, and the next leader has never seen the script's text."""
     servers = RedisServers()
@@ -119,6 +120,7 @@ def test_help_names_the_subcommands() -> None:
     assert [b"EXISTS", b"FLUSH", b"HELP", b"KILL", b"LOAD"] == RedisServers().connect().call("SCRIPT HELP")[1:]
 
 
+@pytest.mark.slow
 def test_a_script_has_the_library_and_the_commands_of_redis() -> None:
     """This needs no real Redis, unlike the comparisons that cover the details."""
     servers = RedisServers(1, kind="pinned")
@@ -138,6 +140,7 @@ def test_a_script_has_the_library_and_the_commands_of_redis() -> None:
 ENDLESS = "while true do redis.call('incr', 'spoiled') end"
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("kind", ["SCRIPT", pytest.param("FUNCTION", marks=pytest.mark.slow)])
 def test_kill_stops_a_script_of_its_user_at_another_node(kind: str) -> None:

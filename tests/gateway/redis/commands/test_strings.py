@@ -67,6 +67,7 @@ VALKEY_REPLIES = [
 """Commands in order, each with the reply that Valkey 9.1 gives."""
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_conditional_writes_get_the_replies_of_valkey(kind: str) -> None:
     """An absent key equals no value, and MSETEX sets all its keys or none."""

@@ -37,6 +37,7 @@ def race(operation: type[Increment | Put]) -> tuple[int, object]:
     return len(sent), wire.call("GET n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [Increment, Put])
 def test_a_transaction_commits_despite_constant_writes(operation: type[Increment | Put]) -> None:
     """The writes that waited for it are not lost."""

@@ -36,6 +36,7 @@ def evict(servers: RedisServers) -> None:
     servers.by_node[servers.nodes.lead()].dispatcher.transfer.scripts.flush(0)
 
 
+@pytest.mark.slow
 def test_each_leader_gets_a_source_once() -> None:
     """That holds for EVAL and EVALSHA, in a transaction and in a pipeline."""
     servers = RedisServers()
@@ -74,6 +75,7 @@ def test_a_retry_that_lacks_its_source_counts_once() -> None:
     assert ([1], [1, 1], b"1") == (wire.replies(1), sent.copy(), wire.call("GET n"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_leader", [False, True])
 def test_a_queued_script_outlives_a_flush(at_leader: bool) -> None:
     """No node has its source in the cache at EXEC."""
@@ -113,6 +115,7 @@ def test_a_transaction_pays_for_a_source_once(at_leader: bool) -> None:
     assert list(range(1, 31)) == wire.pipeline("MULTI", *[f"EVALSHA {name} 1 n"] * 30, "EXEC")[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", range(1, 4))
 def test_a_large_call_whose_piece_is_lost_runs_once(lost: int) -> None:
     """Its commands arrive whole and in order, although the pieces end in the middle of them."""

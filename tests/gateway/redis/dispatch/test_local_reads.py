@@ -64,6 +64,7 @@ def test_a_follower_replies_as_the_leader_does_and_sends_it_no_command(kind: str
     assert calls
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_the_reads_of_a_turn_share_one_request_and_each_counts(kind: str) -> None:
     """Hot keys, the load of the replica and of its slots, and hits and misses see every read."""
@@ -110,6 +111,7 @@ def test_a_build_that_reuses_a_read_index_is_caught() -> None:
         test_a_read_joins_no_read_index_that_was_requested_before_it()
 
 
+@pytest.mark.slow
 def test_a_follower_goes_on_serving_when_a_round_trip_is_longer_than_a_tick() -> None:
     """A round trip takes a tick and a half, so every other read waits through two ticks."""
     servers, follower, wire = at_follower()
@@ -145,6 +147,7 @@ def test_a_build_that_reads_ahead_of_apply_is_caught() -> None:
         test_a_follower_that_has_not_applied_the_read_index_does_not_serve()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", ["GET k", "HGET h f", f"HMGET h f {FIELDS}"], ids=lambda read: read[:5])
 def test_expiry_follows_the_leaders_clock_and_is_logged_before_it_is_seen(read: str) -> None:
     """The follower's clock does not matter, and no later leader can bring the key back."""
@@ -160,6 +163,7 @@ def test_expiry_follows_the_leaders_clock_and_is_logged_before_it_is_seen(read: 
     assert leader.replica().machine.clock_ms >= logged_ms + 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("read", "renews"), [("GET s", True), ("STRLEN s", True), ("EXISTS s", False)])
 def test_a_read_at_a_follower_renews_a_sliding_ttl(read: str, renews: bool) -> None:
     """Only the leader can log the renewal."""
@@ -210,6 +214,7 @@ def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
     assert 41 == follower.replica().requests_received - received
 
 
+@pytest.mark.slow
 def test_after_readonly_a_replica_serves_collections_without_its_leader() -> None:
     """The reply is stale."""
     servers, follower, _ = at_follower()
@@ -222,6 +227,7 @@ def test_after_readonly_a_replica_serves_collections_without_its_leader() -> Non
     assert (b"v", True) == (wire.call("GET k"), wire.times_out("GET none"))
 
 
+@pytest.mark.slow
 def test_after_readonly_a_transaction_under_watch_reads_the_current_state() -> None:
     """The follower has not heard that the last write is committed."""
     servers, follower, _ = at_follower()
@@ -248,6 +254,7 @@ def test_a_read_at_a_follower_saves_its_key_from_the_next_eviction(read: list[st
     assert [1, 0] == writer.pipeline([b"EXISTS", oldest], [b"EXISTS", second])
 
 
+@pytest.mark.slow
 def test_a_new_read_does_not_get_the_read_index_of_its_pipeline() -> None:
     """A write is acknowledged, and the read arrives, while the pipeline is half served."""
     servers, follower, wire = at_follower(kind="pinned", settings=RedisSection(turn_us=0))
@@ -262,6 +269,7 @@ def test_a_new_read_does_not_get_the_read_index_of_its_pipeline() -> None:
     assert b"new" == wire.replies(8)[-1]
 
 
+@pytest.mark.slow
 def test_a_turn_without_time_serves_few_small_reads() -> None:
     """The clock is read only now and then, but often enough."""
     servers, follower, wire = at_follower(kind="pinned", settings=RedisSection(turn_us=0))
@@ -277,6 +285,7 @@ def test_a_turn_without_time_serves_few_small_reads() -> None:
     assert (LIGHT_AT_ONCE, 50) == (most, stats.hits)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "test", "failure"),
@@ -291,6 +300,7 @@ def test_a_build_that_hurries_a_pipeline_is_caught(bug: str, test: Callable[[], 
         test()
 
 
+@pytest.mark.slow
 def test_a_stale_read_makes_no_other_read_of_its_turn_stale() -> None:
     """The follower has not heard that the last write is committed."""
     servers, follower, fresh = at_follower()
@@ -302,6 +312,7 @@ def test_a_stale_read_makes_no_other_read_of_its_turn_stale() -> None:
     assert [b"old", b"new"] == stale.replies(1) + fresh.replies(1)
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_reads_of_two_databases_share_no_view(kind: str) -> None:
     """They name the same key in the same turn."""
@@ -323,6 +334,7 @@ def test_clients_that_share_a_view_keep_their_rights() -> None:
     assert ([b"v"] * 4, ["NOPERM"] * 4) == (ada.replies(4), [reply[:6] for reply in bob.replies(4)])
 
 
+@pytest.mark.slow
 def test_a_tracking_client_gets_the_ttl_of_its_own_key() -> None:
     """Another client has read a key with a shorter TTL in the same turn."""
     servers, follower, other = at_follower(kind="pinned")
@@ -333,6 +345,7 @@ def test_a_tracking_client_gets_the_ttl_of_its_own_key() -> None:
     assert (b"old", [2], []) == (reader.call("HGET h f"), other.replies(1), reader.take(12))
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_reads_wait_while_their_client_is_far_behind_with_reading(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the replies of a pipeline of large values would pile up until the node closes the connection."""

@@ -74,6 +74,7 @@ def test_watch_notices_a_change(between: str, reply: object) -> None:
     assert (reply is not None) == (b"2" == wire.call("GET k"))
 
 
+@pytest.mark.slow
 def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
     """The key is absent again, as it was at WATCH."""
     wire = RedisServers().connect()

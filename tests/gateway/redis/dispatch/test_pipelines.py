@@ -26,6 +26,7 @@ def entries_of(wire: Wire, commands: list[Words]) -> tuple[int, list[object]]:
     return raft.last_index - before, replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "last"),
     [
@@ -120,6 +121,7 @@ def test_messages_follow_the_earlier_writes_and_keep_their_order(turn_us: int) -
     assert b"123456" == b"".join(message[2] for message in subscriber.replies(6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turn_us", [0, 10_000])
 def test_a_refused_transaction_leaves_its_neighbours_alone(turn_us: int) -> None:
     """It has no effect, and the others keep their order."""
@@ -141,6 +143,7 @@ def with_held_messages() -> tuple[RedisServers, Wire]:
     return servers, subscriber
 
 
+@pytest.mark.slow
 def test_pipelined_messages_do_not_fill_a_link_between_nodes() -> None:
     """Beyond a limit for the link, they wait. A message that a full link refuses is an error."""
     servers, subscriber = with_held_messages()
@@ -165,6 +168,7 @@ def test_a_client_has_one_large_message_in_flight() -> None:
     assert 1 == len(servers.nodes.held)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "queued"), [("PING", "RPUSH b x"), ("WATCH b", "PUBLISH c m")])
 def test_a_transaction_in_a_sharded_database_waits_for_earlier_commands(before: str, queued: str) -> None:
     """The queue of the slot that it writes or watches would not keep it behind a command on another slot."""
@@ -177,6 +181,7 @@ def test_a_transaction_in_a_sharded_database_waits_for_earlier_commands(before: 
     assert 1 == len(servers.nodes.held)
 
 
+@pytest.mark.slow
 def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:
     """Their arguments are kept for the slow log until their replies are written."""
     servers, _ = with_held_messages()
@@ -186,6 +191,7 @@ def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:
     assert IN_FLIGHT_MAX < len(wire.connection.client._pending) <= LIGHT_BYTES_MAX // 3000
 
 
+@pytest.mark.slow
 def test_a_scripts_message_follows_those_of_all_earlier_transactions() -> None:
     """The last of them is aborted, and so ends first."""
     servers = RedisServers(kind="pinned")
@@ -223,6 +229,7 @@ def test_a_read_is_not_starved_by_a_stream_of_sets_on_other_slots() -> None:
     assert [None] == wire._replies[300:301]
 
 
+@pytest.mark.slow
 def test_a_tracking_client_has_no_deep_pipeline() -> None:
     """Its reads would be held back while it reads no replies, and with them the invalidations that it has redirected."""
     servers = RedisServers(kind="pinned")
@@ -264,6 +271,7 @@ def test_no_message_follows_the_confirmation_of_a_pipelined_unsubscribe() -> Non
     assert [b"unsubscribe", b"c", 0] == list(wire.replies(5)[-1])
 
 
+@pytest.mark.slow
 def test_pipelined_messages_do_not_time_out_at_a_node_with_many_subscribers() -> None:
     """That node delivers two messages in a tick."""
     servers, _ = with_held_messages()

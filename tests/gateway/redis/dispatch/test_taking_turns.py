@@ -109,6 +109,7 @@ def test_waiting_scripts_leave_rpcs_to_others(monkeypatch: pytest.MonkeyPatch) -
     assert list(range(1, 11)) == sorted(wire.replies(1)[0] for wire in heavy)
 
 
+@pytest.mark.slow
 def test_a_latched_write_holds_up_no_other_database() -> None:
     """Both writes leave their node in the same turn, and the latched one first."""
     servers, latch = RedisServers(kind="pinned"), Latch({b"n"})
@@ -264,6 +265,7 @@ def test_a_write_may_meet_the_keys_of_a_read_that_has_lost_its_latch() -> None:
     assert [1] * 101 == writer.replies(103)[-1]
 
 
+@pytest.mark.slow
 def test_long_command_continues_in_short_turns() -> None:
     """A short call needs about ten turns, and would otherwise wait for a whole time budget in each."""
     servers = RedisServers(1, settings=PAUSING)

@@ -49,6 +49,7 @@ def test_commands_outlive_a_minute_without_a_majority() -> None:
     assert_nothing_is_held(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["INCR n", "HSET h f 1", "GET n", "DBSIZE"])
 def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) -> None:
     """The commands behind the overdue one never run."""
@@ -62,6 +63,7 @@ def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) 
     assert servers.connect().call("GET later") is None
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
     """redis-py would time out after 5 s of silence, and send the MULTI again."""
@@ -77,6 +79,7 @@ def test_client_of_a_large_multi_hears_from_the_node_while_exec_runs() -> None:
     assert [b"OK", *[b"QUEUED"] * (count + 1), [*range(1, count + 1), 7]] == wire.replies(count + 3)
 
 
+@pytest.mark.slow
 def test_client_that_waits_for_each_reply_of_a_large_multi_gets_it_at_once() -> None:
     """It would never send the next command otherwise."""
     wire = RedisServers().connect()
@@ -185,6 +188,7 @@ def test_a_call_goes_to_the_new_leader_while_the_old_one_is_silent() -> None:
     assert [1] == wire.replies(1)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_running_call_is_sent_once_and_outlasts_its_deadline() -> None:
     """The leader responds to nothing for six times the deadline."""
@@ -196,6 +200,7 @@ def test_a_running_call_is_sent_once_and_outlasts_its_deadline() -> None:
     assert ([1], 1) == (wire.replies(1), len(calls))
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("source", [COUNT, "return 1"], ids=["logged", "runs again"])
 def test_a_retry_joins_the_running_call(source: str) -> None:

@@ -118,6 +118,7 @@ def test_a_batch_is_bounded(servers: RedisServers, calls: int, value: str) -> No
     assert 2 == servers.nodes.lead().replica().machine.table.get(b"k", namespace_of(servers)).version
 
 
+@pytest.mark.slow
 def test_watch_sees_the_earlier_calls_of_its_batch(servers: RedisServers) -> None:
     """Of two transactions that watch one key, present or absent, only the first commits."""
     for _ in range(2):
@@ -128,6 +129,7 @@ def test_watch_sees_the_earlier_calls_of_its_batch(servers: RedisServers) -> Non
     assert b"2" == wires[0].call("GET n")
 
 
+@pytest.mark.slow
 def test_watch_notices_a_key_that_two_waiting_scripts_create_and_delete(servers: RedisServers) -> None:
     """Their net effect would be none, so they do not share a commit."""
     wire = servers.connect()
@@ -211,6 +213,7 @@ def test_the_calls_of_a_batch_count_once_when_its_leader_dies(servers: RedisServ
     assert b"5" == wires[0].call("GET n")
 
 
+@pytest.mark.slow
 def test_a_late_first_attempt_does_not_spoil_the_batch_that_it_joins(servers: RedisServers) -> None:
     """Its retry has committed long ago, so the others must not see its write."""
     nodes, wire = servers.nodes, servers.connect()
@@ -299,6 +302,7 @@ def test_postponed_calls_keep_their_order(servers: RedisServers) -> None:
     assert arrived == list(batch.queue)
 
 
+@pytest.mark.slow
 def test_keys_that_are_only_read_fill_a_batch_too(servers: RedisServers) -> None:
     """Every replica compares them in one step, so the call behind them gets a commit of its own."""
     many = " ".join(f"{{n}}{number}" for number in range(BATCH_KEYS))

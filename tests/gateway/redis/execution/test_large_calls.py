@@ -88,6 +88,7 @@ def wait_until_no_garbage(servers: RedisServers) -> None:
     servers.until(lambda: len({machine_of(node).state_hash for node in servers.nodes}) == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", [is_half_logged, is_half_written])
 def test_a_leader_that_dies_in_the_middle_loses_nothing(when: Callable[[StateMachine], bool]) -> None:
     """The transaction runs once, and the parts of all its attempts are deleted."""
@@ -121,6 +122,7 @@ def test_a_split_between_the_parts_loses_nothing() -> None:
     servers.until(lambda: sum(child.record_count for child in children) == len(KEYS))
 
 
+@pytest.mark.slow
 def test_no_read_sees_a_part_of_a_commit() -> None:
     """A read that needs no read index waits for the end of the commit, and a transaction's reads prove nothing."""
     servers, asked = tiny(), []
@@ -155,6 +157,7 @@ def test_a_collection_is_not_read_between_its_pages_and_its_root() -> None:
     assert 80 == interrupt(servers, wire, [[b"RPUSH", b"list", *KEYS]], lambda machine: machine.mid_command, read)
 
 
+@pytest.mark.slow
 def test_a_write_between_the_parts_makes_the_call_run_again() -> None:
     """Other writes do not wait for the parts. The key that is changed here is a condition in the first part."""
     servers = tiny()
@@ -165,6 +168,7 @@ def test_a_write_between_the_parts_makes_the_call_run_again() -> None:
     wait_until_no_garbage(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_commit_that_checks_only_its_last_part_is_caught() -> None:
     """The test above fails for such a build."""
@@ -193,6 +197,7 @@ def test_the_parts_of_a_running_call_are_no_garbage() -> None:
     wait_until_no_garbage(servers)
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
     """A second attempt logs no part, and a delete of as many keys still commits."""
     servers = tiny(1)
@@ -216,6 +221,7 @@ def test_a_full_disk_refuses_whatever_makes_a_collection_grow() -> None:
     assert wire.call("SMOVE old new a").startswith("OOM")
 
 
+@pytest.mark.slow
 def test_a_quota_counts_all_parts_together() -> None:
     """Each part alone would fit."""
     wire = tiny().connect()
@@ -235,6 +241,7 @@ def test_a_collection_that_moves_between_parts_keeps_its_pages() -> None:
     assert KEYS == wire.call("LRANGE new 0 -1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"])
 def test_the_size_of_the_values_is_no_limit(command: bytes) -> None:
     """The values are together larger than what a call may read."""
@@ -277,6 +284,7 @@ def test_a_value_that_was_left_out_is_read_when_a_command_needs_it() -> None:
     assert [1, value, 99, b"list", 41, 10_001, 99] == wire.pipeline("MULTI", *commands, "EXEC")[-1]
 
 
+@pytest.mark.slow
 def test_a_read_of_many_keys_is_compared_in_steps() -> None:
     """The shard applies another write while the read runs, so that its keys must be compared afterwards."""
     servers = tiny()
@@ -289,6 +297,7 @@ def test_a_read_of_many_keys_is_compared_in_steps() -> None:
     wait_until_no_garbage(servers)
 
 
+@pytest.mark.slow
 def test_a_retry_of_a_call_whose_reply_was_not_kept_is_uncertain() -> None:
     """The reply is too large for the log, and the first response is lost. The call does not run again."""
     servers, lost = tiny(value_bytes_max=1000, transaction_bytes_max=5000), []
@@ -301,6 +310,7 @@ def test_a_retry_of_a_call_whose_reply_was_not_kept_is_uncertain() -> None:
     assert b"2" == wire.call("GET runs")
 
 
+@pytest.mark.slow
 def test_each_command_counts_its_own_keys() -> None:
     """Keys that are absent, expired or named twice do not count, and collections and long keys are deleted too."""
     servers = tiny(1)
@@ -346,6 +356,7 @@ def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
     assert [False, True] == [each is not None for each in flushed]
 
 
+@pytest.mark.slow
 def test_a_large_commit_does_not_displace_the_watch_history() -> None:
     """It gets the room of large values, so a watcher that was away can still resume."""
     servers = RedisServers(1, kind="pinned", limits=TINY, apply_bytes_per_turn=1, watch_history_bytes=CHUNK_BYTES)

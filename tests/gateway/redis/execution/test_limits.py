@@ -45,6 +45,7 @@ def test_a_reply_inside_a_script_is_limited() -> None:
     assert 9 == wire.call(script(text % 9, "{t}page", "{t}flag"))
 
 
+@pytest.mark.slow
 def test_a_member_of_a_sorted_set_counts_once() -> None:
     """It is stored twice, and 30 of them have more than half of the limit."""
     members = [f"0 {number:01000}" for number in range(30)]
@@ -77,6 +78,7 @@ def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     assert len(PAGE) == wire.call("STRLEN bitmap")
 
 
+@pytest.mark.slow
 def test_a_call_that_runs_again_is_charged_once() -> None:
     """The script writes 30,000 of 50,000 allowed bytes, and starts over because a plain write has changed its key."""
     wire = small_limits()
@@ -94,6 +96,7 @@ def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
     assert [b"OK"] * 10 == small_limits().pipeline("MULTI", *renames, "EXEC")[-1]
 
 
+@pytest.mark.slow
 def test_too_many_arguments_are_refused_without_effect() -> None:
     """The error names the setting. The keys of other slots are not written either."""
     wire = small_limits("sharded")
@@ -106,6 +109,7 @@ def test_too_many_arguments_are_refused_without_effect() -> None:
     assert "limits.redis_call_bytes_max" in wire.call([b"MSET", *[b"k", PAGE] * 5])
 
 
+@pytest.mark.slow
 def test_a_reply_over_several_slots_is_limited() -> None:
     """A read is refused. In a transaction that has written, the replies that do not fit say so."""
     wire, keys = small_limits("sharded"), [f"page{number}" for number in range(12)]
@@ -115,6 +119,7 @@ def test_a_reply_over_several_slots_is_limited() -> None:
     assert (9, 3) == (replies.count(PAGE), sum(str(each).startswith("UNCERTAIN") for each in replies))
 
 
+@pytest.mark.slow
 def test_commands_keep_their_order_when_the_server_pauses() -> None:
     """The commands behind a long one wait for it, and a transaction stays atomic."""
     wire = RedisServers(settings=PAUSING).connect()
@@ -142,6 +147,7 @@ def test_the_scripts_of_two_connections_take_turns() -> None:
     assert [message[-1] for message in listener.replies(11)].index(b"second") <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["UNSUBSCRIBE", "RESET"])
 def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
     """The cleanup of the old subscription does not remove the new one."""
@@ -175,6 +181,7 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     assert (1, [None] * 3) == (clients.calls.total, wire.replies(3))
 
 
+@pytest.mark.slow
 def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
     """`keyword` cuts an argument first. Beside it, only the names of commands and types are converted."""
     sources = sorted(Path(limits.__file__).parents[1].rglob("*.py"))

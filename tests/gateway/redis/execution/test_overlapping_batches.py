@@ -37,6 +37,7 @@ class SlowLinks:
         return self.leader.replica().commands_applied - self._applied
 
 
+@pytest.mark.slow
 def test_calls_on_other_keys_wait_for_no_commit_up_to_a_limit() -> None:
     """The calls beyond it share the next batch."""
     links, names = SlowLinks(), [b"h%d" % number for number in range(BATCHES_PER_SLOT_MAX + 3)]
@@ -45,6 +46,7 @@ def test_calls_on_other_keys_wait_for_no_commit_up_to_a_limit() -> None:
     assert ([[1]] * len(names), BATCHES_PER_SLOT_MAX + 1) == ([wire.replies(1) for wire in wires], links.logged())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "push",
     [
@@ -61,6 +63,7 @@ def test_calls_on_a_busy_key_wait_in_order_and_hold_up_no_other(push: Words) -> 
     assert ([[1], [2], [3], [1]], 3) == ([wire.replies(1) for wire in wires], links.logged())
 
 
+@pytest.mark.slow
 def test_a_call_on_two_keys_is_not_starved_by_calls_on_each() -> None:
     """One of the keys is always busy."""
     links = SlowLinks()
@@ -103,6 +106,7 @@ def test_a_script_runs_into_an_undeclared_busy_key_only_once(monkeypatch: pytest
     assert [[2], [3], [4], [5]] == [wire.replies(1) for wire in wires]
 
 
+@pytest.mark.slow
 def test_a_call_does_not_wait_for_a_commit_that_has_ended_meanwhile() -> None:
     """A long script reaches the busy key only after that commit."""
     links = SlowLinks(settings=RedisSection(turn_us=0))

@@ -83,6 +83,7 @@ def test_a_slot_may_get_more_than_one_log_entry_holds(wire: Wire, commands: list
     assert {b"OK"} == set(reply if isinstance(reply, list) else [reply])
 
 
+@pytest.mark.slow
 def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> None:
     """Over several slots each command of that slot reports it; in a pipeline only the refused command does."""
     append = [b"APPEND", b"k", HALF]
@@ -108,6 +109,7 @@ def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: 
     assert reply == (executed[:1] if isinstance(executed, list) else executed.split()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "watches",
     [

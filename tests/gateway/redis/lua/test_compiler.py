@@ -30,6 +30,7 @@ BODIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_rewritten_function_behaves_like_the_original(body: str) -> None:
     """Results, error messages and line numbers are the same, for any number of arguments."""

@@ -51,6 +51,7 @@ def command(source: str) -> list[bytes]:
     return script("local r = redis.call " + source.replace("PUSH", PUSH).replace("FAIL", FAIL), "k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
 def test_a_script_does_the_same_as_without_posting(wire: Wire, source: str) -> None:
     """The compiler leaves a script alone that contains the name of its mark."""

@@ -71,6 +71,7 @@ def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wir
     assert (1, 2, True, 3) == (first, second, "no effect" in stopped, third)
 
 
+@pytest.mark.slow
 def test_a_script_cannot_escape_the_sandbox(wire: Wire) -> None:
     """No global name, compiled text or bytecode gives access to anything outside."""
     names = "python io debug package require module dofile loadfile getfenv setfenv newproxy print"

@@ -79,6 +79,7 @@ def trips(servers: RedisServers, monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
+@pytest.mark.slow
 def test_the_scripts_of_all_slots_share_one_round_trip(servers: RedisServers, trips: list[bool]) -> None:
     """Thirty rate limiters on three keys make 33 calls."""
     replies = servers.together(*[[script(LIMITER, key)] for key in "abc" * 10])
@@ -171,6 +172,7 @@ def test_scripts_behind_failed_speculative_runs_are_not_sent_again_and_again(
     assert 40 <= sum(sizes) <= 4 * 40
 
 
+@pytest.mark.slow
 def test_a_run_that_is_given_up_does_not_affect_the_other_slots(trips: list[bool]) -> None:
     """The scripts behind it in the message still get their own transcripts, and so no backoff."""
     servers, given_up = RedisServers(kind="sharded"), script("return redis.call('strlen', KEYS[1])", "a")

@@ -31,6 +31,7 @@ def reading(user: str, key: str) -> list[bytes]:
     return [b"EVAL", READ_ARGUMENT, b"1", f"{user}:{{t}}s".encode(), key.encode()]
 
 
+@pytest.mark.slow
 def test_a_script_may_use_the_undeclared_keys_of_its_user_and_no_others(servers: SecuredServers) -> None:
     """The refusal names the user and the right, is the same for an absent key, and is audited at the client's node."""
     wire = servers.signed_in("ada")
@@ -97,6 +98,7 @@ def test_a_refused_script_is_not_cached(servers: SecuredServers) -> None:
     assert [0] == wire.pipeline(script(source, "ada:k"), [b"SCRIPT", b"EXISTS", sha1_hex(source.encode())])[-1]
 
 
+@pytest.mark.slow
 def test_a_user_who_fills_the_cache_displaces_only_its_own_scripts() -> None:
     """The least recently used of its scripts go first."""
     cache, large = ScriptCache(), [b"%d" % number + bytes(SCRIPT_CACHE_BYTES_MAX // 4) for number in range(4)]

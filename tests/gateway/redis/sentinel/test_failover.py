@@ -61,6 +61,7 @@ def servers() -> RedisServers:
     return servers
 
 
+@pytest.mark.slow
 def test_every_way_to_ask_gives_the_same_master(servers: RedisServers) -> None:
     """Entries are flat arrays in RESP2 and maps in RESP3, and all configured names lead to one node."""
     wire = sentinel(servers, 2)
@@ -95,6 +96,7 @@ def test_the_two_ports_share_neither_commands_nor_channels(servers: RedisServers
     assert [b"pong", b""] == wire.call("PING")
 
 
+@pytest.mark.slow
 def test_a_killed_master_is_replaced_at_once_and_for_good(servers: RedisServers) -> None:
     """No poll is awaited, subscribers are told once, and the node that returns adopts the others' master."""
     plain, pattern, gone = sentinel(servers, 2), sentinel(servers, 3), sentinel(servers, 3)
@@ -114,12 +116,14 @@ def test_a_killed_master_is_replaced_at_once_and_for_good(servers: RedisServers)
     assert ([b"pong", b""], b"PONG") == (plain.call("PING"), gone.call("PING"))
 
 
+@pytest.mark.slow
 def test_a_stopping_master_is_named_no_longer(servers: RedisServers) -> None:
     """Its clients ask as soon as it closes their connections, which is before the next poll."""
     servers.nodes[1].engine.leader_transfers.drain()
     assert [2, 2, 2] == named(servers, 3, 2, 1)
 
 
+@pytest.mark.slow
 def test_a_drained_master_is_replaced(servers: RedisServers) -> None:
     """An operator drains a node before maintenance."""
     cache, node = servers.nodes[1].engine.metadata_cache, servers.nodes[1].node
@@ -129,6 +133,7 @@ def test_a_drained_master_is_replaced(servers: RedisServers) -> None:
     assert [2, 2, 2] == named(servers, 1, 2, 3)
 
 
+@pytest.mark.slow
 def test_one_broken_link_does_not_move_the_master(servers: RedisServers) -> None:
     """Only the node that misses the master names another, and only until the link is back."""
     servers.nodes.cut(servers.nodes[1], servers.nodes[3])
@@ -150,6 +155,7 @@ def test_a_new_node_that_misses_the_master_names_none() -> None:
     assert [1, 1, None] == named(servers, 1, 2, 3)
 
 
+@pytest.mark.slow
 def test_nodes_that_share_a_redis_port_are_one_master() -> None:
     """The host's port still works when one of its processes dies."""
     servers = RedisServers(settings=SETTINGS)
@@ -160,6 +166,7 @@ def test_nodes_that_share_a_redis_port_are_one_master() -> None:
     assert [1, 1] == named(servers, 2, 3)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_first_closes_only_the_clients_of_sentinel(servers: RedisServers) -> None:
     """It names no master. A client with one address may have nowhere to go, and is closed only after the deadline."""
     sentinel(servers, 2, "10.0.0.1").call(ASK)
@@ -191,6 +198,7 @@ def test_each_outage_has_its_own_deadline(servers: RedisServers) -> None:
     assert not wire.closed
 
 
+@pytest.mark.slow
 def test_the_last_running_node_keeps_its_clients(servers: RedisServers) -> None:
     """The others' hosts refuse connections, so there is no majority to move to. That holds until the deadline."""
     for number in (1, 2):

@@ -30,6 +30,7 @@ CHANGES = [
 """Pairs of a read, and the commands that then change its key."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "kind"), [(3, "pinned"), pytest.param(4, "sharded", marks=pytest.mark.slow)])
 def test_writes_through_other_nodes_invalidate_once(count: int, kind: str) -> None:
     """The reader's node is a follower or, of four nodes, the one without a replica."""
@@ -146,6 +147,7 @@ def test_a_node_that_is_cut_off_invalidates_all_keys() -> None:
     assert [[b"k"], [b"k"]] == [reader.take(), broadcast.take(0)]
 
 
+@pytest.mark.slow
 def test_readonly_does_not_make_a_tracked_read_stale() -> None:
     """A node that is cut off serves only the client that does not track."""
     servers = RedisServers()

@@ -70,6 +70,7 @@ def test_bcast_reports_its_prefixes_in_all_databases() -> None:
     assert {b"tracking_clients:1", b"tracking_total_prefixes:2"} <= set(writer.call("INFO").split())
 
 
+@pytest.mark.slow
 def test_noloop_hides_only_the_sets_of_the_client_itself() -> None:
     """The same value from another client is reported, also after an own SET that had no effect."""
     for options in ("NOLOOP", "NOLOOP BCAST"):
@@ -84,6 +85,7 @@ def test_noloop_hides_only_the_sets_of_the_client_itself() -> None:
         assert [b"k"] == reader.take()
 
 
+@pytest.mark.slow
 def test_noloop_forgets_a_value_once_the_key_is_read_again() -> None:
     """The client's copy is then what it has read, so a return to its own earlier value is a change."""
     servers = RedisServers()
@@ -103,6 +105,7 @@ def test_reads_that_cannot_be_tracked_are_invalidated_at_once() -> None:
     assert [b"k", b"s"] == reader.take(0)
 
 
+@pytest.mark.slow
 def test_a_resp2_subscriber_gets_redirected_invalidations() -> None:
     """Only its own node knows its id, and the tracking client is told when it has gone."""
     servers = RedisServers()

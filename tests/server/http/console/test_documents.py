@@ -99,6 +99,7 @@ async def test_without_the_console_only_probes_and_metrics_are_left() -> None:
     assert ["/livez", "/readyz", "/metrics", "/version"] == [each.canonical for each in router.resources()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key_names", "certificate", "local", "others"),
     [

@@ -110,6 +110,7 @@ def test_every_type_is_shown_in_parts() -> None:
     assert [("5-1", "f v")] == bench.show(b"stream")["elements"]
 
 
+@pytest.mark.slow
 def test_an_expired_field_is_not_shown() -> None:
     """It keeps its position until it is removed."""
     bench = Browsing("pinned")
@@ -120,6 +121,7 @@ def test_an_expired_field_is_not_shown() -> None:
     assert ([("b", "2")], 2) == (shown["elements"], shown["end"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assembled_bytes_max", [0, 1 << 20])
 def test_a_string_in_chunks_is_shown_as_a_string(monkeypatch: pytest.MonkeyPatch, assembled_bytes_max: int) -> None:
     """That holds also if it is too long for a scan to return."""
@@ -129,6 +131,7 @@ def test_a_string_in_chunks_is_shown_as_a_string(monkeypatch: pytest.MonkeyPatch
     assert "end" == bench.show(b"k", length)["value"]
 
 
+@pytest.mark.slow
 def test_large_and_binary_data_is_cut_and_escaped() -> None:
     """Long keys with the same beginning are still told apart by their ids."""
     bench, long = Browsing(), b"k" * 5000
@@ -171,6 +174,7 @@ def test_browsing_leaves_no_trace() -> None:
     assert {(0, 0)} == {node.server.env.activity.lookups().get(number, (0, 0)) for node in nodes}
 
 
+@pytest.mark.slow
 def test_a_search_outlasts_an_election_and_never_skips_a_shard() -> None:
     """Without a leader it fails, instead of returning a part of the keys."""
     bench = Browsing(shards=1)

@@ -121,6 +121,7 @@ def test_polling_an_empty_stream_rarely_writes() -> None:
     assert before == servers.nodes[1].replica().machine.applied_index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", ["quota", "disk"])
 def test_consumers_drain_a_stream_that_has_used_up_its_space(full: str) -> None:
     """A new consumer can read, claim, acknowledge and delete, although the pending entries would take more space than
@@ -145,6 +146,7 @@ def test_consumers_drain_a_stream_that_has_used_up_its_space(full: str) -> None:
     assert 2 == wire.call("XDEL s 1 2")
 
 
+@pytest.mark.slow
 def test_groups_cannot_evade_the_quota() -> None:
     """Groups that take more than the stream's entries are counted, and removing them frees their quota and pages."""
     servers = RedisServers(1, kind="pinned")

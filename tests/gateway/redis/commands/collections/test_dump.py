@@ -33,6 +33,7 @@ def copy_keys(source: Any, destination: Any) -> None:
         assert b"OK" == destination(b"RESTORE", key, at_ms, source(b"DUMP", key), b"ABSTTL", b"REPLACE"), key
 
 
+@pytest.mark.slow
 def test_every_type_survives_dump_and_restore() -> None:
     """The restored keys are equal, also for a new leader, and no page is lost."""
     servers = RedisServers(3, kind="pinned", limits=TINY_PAGES)

@@ -126,6 +126,7 @@ def test_a_hash_that_loses_its_ttls_takes_no_more_space_than_before() -> None:
     assert before == (wire.call("HLEN h"), wire.call("MEMORY USAGE h"), check_pages_of(servers))
 
 
+@pytest.mark.slow
 def test_no_command_sees_a_field_that_has_expired_and_is_still_stored() -> None:
     """A field lives to its last millisecond. Then it is absent at once, for reads at a follower and for writes."""
     servers = RedisServers(limits=replace(TINY_PAGES, collection_page_bytes=300), kind="pinned")
@@ -187,6 +188,7 @@ def test_a_hash_expires_with_its_last_field() -> None:
     assert 0 == check_pages_of(servers)
 
 
+@pytest.mark.slow
 def test_only_a_read_of_a_due_field_needs_a_log_entry() -> None:
     """Other reads stay at their replica. Concurrent ones share a commit, which changes neither version nor TTL."""
     servers = RedisServers(kind="pinned")
@@ -252,6 +254,7 @@ def test_a_late_attempt_gets_no_reply_mixed_up_with_a_read() -> None:
     assert 1 == reader.call("LLEN list")
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_fields_are_removed_without_a_read_also_on_a_full_disk(kind: str) -> None:
     """That frees their quota, publishes their events and invalidates copies, also under a long key."""

@@ -71,6 +71,7 @@ def test_the_edges_of_the_map_and_foreign_scores_are_shown_as_by_redis(redis: so
     )
 
 
+@pytest.mark.slow
 @BOTH_KINDS
 def test_places_are_stored_measured_and_found(kind: str) -> None:
     """A search crosses the date line and the pole, and a stored result survives its leader."""
@@ -113,6 +114,7 @@ def test_the_cells_of_an_area_have_all_its_positions() -> None:
     assert inside > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_search_reads_the_pages_of_its_area(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a set that is twenty times as large, it reads only the further levels of the tree."""

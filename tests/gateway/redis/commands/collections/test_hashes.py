@@ -105,6 +105,7 @@ def test_a_small_hash_has_the_order_of_redis(redis: socket.socket) -> None:
         comparison.check("HRANDFIELD h -9223372036854775808", "HRANDFIELD h -9223372036854775807 WITHVALUES")
 
 
+@pytest.mark.slow
 def test_a_large_hash_is_scanned_and_sampled() -> None:
     """HSCAN returns each field once, and HRANDFIELD distinct fields or, with a negative count, any."""
     servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")

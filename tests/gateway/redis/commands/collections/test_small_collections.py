@@ -15,6 +15,7 @@ from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.statemachine.collections import StoredCollection
 
 
+@pytest.mark.slow
 def test_a_small_collection_keeps_the_order_of_insertion() -> None:
     """The order survives a copy and a new leader. One more element than Redis' limit ends the scan in one reply."""
     servers = RedisServers(kind="pinned")
@@ -80,6 +81,7 @@ ENCODINGS = {
 }
 
 
+@pytest.mark.slow
 def test_the_encoding_follows_from_the_content() -> None:
     """Each of Redis' limits changes the reply of OBJECT ENCODING."""
     servers = RedisServers(1)

@@ -84,6 +84,7 @@ DOUBLES = (
 )
 
 
+@pytest.mark.slow
 def test_scores_are_printed_with_the_fewest_digits() -> None:
     """Each of these texts of Redis comes back as it was sent: as a score, and as a script's argument or result."""
     wire = RedisServers().connect()
@@ -125,6 +126,7 @@ def test_a_lexicographical_range_may_span_ascending_scores(redis: socket.socket)
     Comparison(redis).check("ZADD z 1 a 2 b 2 c 3 d 4 e", "ZRANGEBYLEX z (a [d", "ZLEXCOUNT z [c +")
 
 
+@pytest.mark.slow
 def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
     """ZSCAN returns each member once, and results that are sorted in several runs or counted in several blocks are right."""
     servers = RedisServers(1, kind="pinned")
@@ -142,6 +144,7 @@ def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
     assert [500, 400, 500] == wire.pipeline(*(f"ZINTERCARD 2 a b LIMIT {limit}" for limit in (0, 400, 501)))
 
 
+@pytest.mark.slow
 def test_a_huge_range_is_removed_on_a_full_disk() -> None:
     """The few members that remain are copied, which does not count as adding data."""
     servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")
@@ -159,6 +162,7 @@ def test_a_huge_range_is_removed_on_a_full_disk() -> None:
     check_pages_of(servers)
 
 
+@pytest.mark.slow
 def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too much memory and too much work each get a final error that says which it is."""
     kv_limits = LimitsSection(value_bytes_max=10_000, transaction_bytes_max=20_000)

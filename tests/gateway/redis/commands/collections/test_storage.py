@@ -52,6 +52,7 @@ def test_the_pages_of_a_removed_collection_are_deleted_later(servers: RedisServe
     assert 0 == check_pages_of(servers)
 
 
+@pytest.mark.slow
 def test_a_renamed_collection_keeps_its_pages_and_ttl(servers: RedisServers) -> None:
     """RENAME, also there and back or with changes in one transaction, neither copies nor frees a page."""
     wire, machine = servers.connect(), servers.nodes.lead().replica().machine
@@ -112,6 +113,7 @@ def test_other_clients_cannot_read_a_collection_as_a_value(servers: RedisServers
     assert WrongType.reason == servers.nodes.ask(leader, Get(b"h", namespace)).result.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", ["HSET h 1 new 199 new", "SET h plain"])
 def test_a_long_read_sees_one_version(write: str) -> None:
     """An HGETALL that pauses after every few pages runs again when its hash changes, and ends although the writes go on."""
@@ -210,6 +212,7 @@ def test_operators_see_no_page_as_a_key(servers: RedisServers) -> None:
     assert before == _replica_status(node.engine, node.replica()).keys
 
 
+@pytest.mark.slow
 def test_a_full_disk_accepts_only_what_removes() -> None:
     """Pops and deletes go on. An overwrite of equal size is refused, or it could use up the log's reserve for deletes."""
     servers = RedisServers(limits=TINY_PAGES, kind="pinned")
@@ -255,6 +258,7 @@ def test_eviction_takes_whole_collections(policy: str) -> None:
     assert 12 * 4 == check_pages_of(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removal", ["expiry", "flush"])
 def test_a_huge_collection_does_not_slow_the_removal_of_other_keys(removal: str) -> None:
     """Its pages raise the mean size of its database's keys, but small keys still go many to a log entry."""

@@ -103,6 +103,7 @@ def test_generated_ids_follow_the_clock_and_ascend() -> None:
     assert "equal or smaller" in wire.pipeline(f"XADD full 1-{TOP} f v", "XADD full 1-* f v")[1]
 
 
+@pytest.mark.slow
 def test_approximate_trimming_keeps_a_bounded_surplus() -> None:
     """`~` never removes too much, obeys LIMIT, and keeps fewer than 100 small entries, or no large one, too many."""
     servers = RedisServers(1, kind="pinned")

@@ -117,6 +117,7 @@ def events_of(subscriber: Wire) -> str:
     return ", ".join(f"{text.decode()} {channel.decode().partition(':')[2]}" for _, _, channel, text in messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_multi", [False, True])
 def test_fast_paths_and_transactions_have_the_same_events(in_multi: bool) -> None:
     """Each command has the events that Redis gives it, also if a later one undoes its change."""
@@ -158,6 +159,7 @@ def test_a_commit_in_parts_has_all_its_events() -> None:
     assert "incrby a, append a, sadd b, spop b, del b" == events_of(subscriber)
 
 
+@pytest.mark.slow
 def test_events_are_off_until_they_are_configured_and_then_stay_on() -> None:
     """The setting reaches the existing subscribers of another node before its reply, and outlives a restart."""
     servers = RedisServers(kind="pinned")
@@ -212,6 +214,7 @@ def test_the_pattern_star_gets_only_the_events_of_readable_keys() -> None:
     assert "set m:a" == events_of(subscriber)
 
 
+@pytest.mark.slow
 def test_watch_and_tracking_notice_a_key_that_one_commit_creates_and_deletes() -> None:
     """The key is absent before and after, but Redis reports it as changed."""
     servers = RedisServers(kind="pinned")

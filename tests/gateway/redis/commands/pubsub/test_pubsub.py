@@ -85,6 +85,7 @@ def test_a_cut_off_node_disconnects_a_new_subscriber_without_a_reply(command: st
     assert (True, b"") == (wire.closed, wire.received)
 
 
+@pytest.mark.slow
 def test_a_node_behind_a_broken_link_is_not_left_out() -> None:
     """The counting node's own grant has ended, but the third node still renews the lease."""
     servers = RedisServers()
@@ -134,6 +135,7 @@ def test_a_silent_node_without_subscribers_delays_no_message_and_gets_only_the_f
     assert 1 == sent.count(PUBLISH.number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "broken link", "late list", "restarts"])
 def test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(fault: str) -> None:
     """Only a publisher that cannot be told makes SUBSCRIBE wait."""
@@ -156,6 +158,7 @@ def test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(f
     assert (fault == "broken link") == has_waited
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "fault"),
@@ -171,6 +174,7 @@ def test_a_missed_message_is_caught(bug: str, fault: str) -> None:
         test_a_new_subscriber_gets_the_next_message_of_a_node_that_has_left_it_out(fault)
 
 
+@pytest.mark.slow
 def test_a_list_of_holders_ages_on_its_way() -> None:
     """It arrives after the grantors have forgotten the publisher, and so no new subscriber announces itself there."""
     servers = without_leases()
@@ -184,6 +188,7 @@ def test_a_list_of_holders_ages_on_its_way() -> None:
     assert (2, 1) == (len(late), publisher.call("PUBLISH c 2"))
 
 
+@pytest.mark.slow
 def test_messages_in_flight_stay_in_order_and_share_a_list_of_holders() -> None:
     """The first ones leave without a list, and the others with one."""
     servers, counts = without_leases(), []
@@ -199,6 +204,7 @@ def test_messages_in_flight_stay_in_order_and_share_a_list_of_holders() -> None:
     assert (2, 2 * 10 + 10) == (kinds.count(SUBSCRIBER_LEASE.number), kinds.count(PUBLISH.number))
 
 
+@pytest.mark.slow
 def test_a_publisher_behind_a_broken_link_costs_no_subscriber_its_connection() -> None:
     """Every renewal of the lease waits for the publisher's list to expire."""
     servers = RedisServers()
@@ -253,6 +259,7 @@ def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
     assert (True, 3) == (slow.closed, len(rest(quick)))
 
 
+@pytest.mark.slow
 def test_keyspace_events_name_database_and_cause() -> None:
     """Events also come from a database that is created or flushed later, and the watcher ends with the last subscription."""
     servers = RedisServers()
@@ -269,6 +276,7 @@ def test_keyspace_events_name_database_and_cause() -> None:
     servers.until(lambda: not servers.nodes[1].engine.watches.watchers)
 
 
+@pytest.mark.slow
 def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     """The subscriber's node leads, and is cut off while keys are written, in a database that it does not know."""
     servers = RedisServers()
@@ -289,6 +297,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     servers.until(lambda: subscriber.closed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
 def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     """A long pattern uses up the time budget of an event-loop iteration."""
@@ -304,6 +313,7 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     assert 2 == wire.connection.client.services.pubsub.keyspace_subscriptions
 
 
+@pytest.mark.slow
 def test_publish_in_a_script_returns_the_receivers_on_all_nodes() -> None:
     """Each channel is counted once, only nodes with subscribers are asked, and a call that is a statement asks none."""
     servers = without_leases()

@@ -54,6 +54,7 @@ def held_users(servers: RedisServers) -> list[int]:
     return [PUBLISH.request.decode(call.payload)[0] for call in servers.nodes.held]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "size", "sent"),
     [(300, 1, allowance(MESSAGES_PER_NODE_MAX, 0, HEAVY)), (6, 400_000, 3)],
@@ -73,6 +74,7 @@ def test_a_user_takes_only_its_share_of_a_link(count: int, size: int, sent: int)
     assert_no_memory_is_held(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["PUBLISH c m", script("redis.call('publish', 'c', 'm')")], ids=["client", "script"]
 )
@@ -86,6 +88,7 @@ def test_a_message_counts_for_the_user_who_published_it(command: str | list[byte
     assert NO_OWNER not in held_users(servers)
 
 
+@pytest.mark.slow
 def test_a_message_that_has_timed_out_keeps_its_room_or_is_never_sent() -> None:
     """Those in flight still occupy the other node, so none may follow them. The link serves again afterwards."""
     servers, pubsub, subscriber = with_held_link()
@@ -114,6 +117,7 @@ def test_one_nodes_refusal_costs_the_subscribers_of_another_no_message() -> None
     assert (b"second", [int, OutcomeUnknown]) == (subscriber.replies(2)[1][2], [type(each) for each in outcomes])
 
 
+@pytest.mark.slow
 def test_a_silent_node_costs_the_publishers_node_no_message() -> None:
     """The second message times out at the silent node while it waits behind a slow delivery here."""
     servers, pubsub, _ = with_held_link()
@@ -132,6 +136,7 @@ def test_a_silent_node_costs_the_publishers_node_no_message() -> None:
     assert (b"second", [OutcomeUnknown] * 2) == (subscriber.replies(2)[1][2], [type(each) for each in outcomes])
 
 
+@pytest.mark.slow
 def test_counts_do_not_wait_for_messages_and_have_a_limit_of_their_own() -> None:
     """Each of the later counts names a megabyte of channels."""
     servers, pubsub, _ = with_held_link()
@@ -183,6 +188,7 @@ def test_a_slow_delivery_lets_another_users_message_pass() -> None:
     assert [QUIET, HEAVY, HEAVY] == finished
 
 
+@pytest.mark.slow
 def test_messages_of_scripts_are_dropped_beyond_their_users_share() -> None:
     """No client waits for them, so nothing else bounds their memory."""
     servers, pubsub, subscriber = with_held_link(LimitsSection(in_flight_bytes_max=4 * MIB))
@@ -211,6 +217,7 @@ def test_a_receiver_drops_messages_beyond_their_users_share() -> None:
     assert [HEAVY, HEAVY] == [user for user, outcome in outcomes if outcome != 0]
 
 
+@pytest.mark.slow
 def test_users_take_turns_in_a_full_window() -> None:
     """Nobody waits for ever, even if more users publish than there is room for."""
     window, sent = SendWindow(MESSAGES_PER_NODE_MAX, MIB), []

@@ -63,6 +63,7 @@ def test_replies_are_those_of_redis_with_the_same_users(servers: SecuredServers,
         assert expected == [each.partition(b": user ada may not ")[0] for each in wire.received.splitlines()], line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["AUTH", "AUTH ada", "AUTH default", "HELLO 3 AUTH ada", "HELLO 2 AUTH default"])
 def test_a_token_signs_in_wherever_a_password_can_stand(servers: SecuredServers, form: str) -> None:
     """A truncated token does not."""

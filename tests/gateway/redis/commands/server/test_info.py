@@ -23,6 +23,7 @@ def info(wire: Wire, sections: str = "") -> dict[str, str]:
     return dict(line.split(":", 1) for line in wire.call(f"INFO {sections}").decode().splitlines() if ":" in line)
 
 
+@pytest.mark.slow
 def test_info_counts_what_the_clients_of_this_node_did() -> None:
     """Reads count as hits and misses, also in scripts and transactions that run at another node; writes do not."""
     wire = RedisServers(shards=2).connect()

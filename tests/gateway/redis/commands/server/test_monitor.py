@@ -18,6 +18,7 @@ def is_recording(servers: RedisServers) -> bool:
     return any(server.services.monitors.recordings for server in servers.by_node.values())
 
 
+@pytest.mark.slow
 def test_monitor_shows_the_commands_of_all_nodes_until_it_is_reset() -> None:
     """The lines are those of Redis. Secrets, refused and administrative commands are left out."""
     servers = RedisServers()

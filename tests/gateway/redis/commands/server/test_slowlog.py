@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire
 
 LOG_ALL = replace(LONG_DEADLINE, slowlog_threshold_us=0)
@@ -12,6 +14,7 @@ def logged(wire: Wire) -> list[list[bytes]]:
     return [entry[3] for entry in reversed(wire.call("SLOWLOG GET -1"))]
 
 
+@pytest.mark.slow
 def test_a_command_that_waits_for_an_election_is_logged() -> None:
     """Its entry has the duration and the client, and the fast commands around it have none."""
     servers = RedisServers()
@@ -63,6 +66,7 @@ def test_nobody_sees_a_secret_or_the_arguments_of_another_user() -> None:
     assert [[b"GET", b"(redacted)"]] == [each for each in logged(admin) if each[0] in (b"GET", b"ECHO")]
 
 
+@pytest.mark.slow
 def test_config_set_changes_the_log_of_every_node() -> None:
     """A shorter log drops its oldest entries at once, and a negative threshold switches it off."""
     servers = RedisServers()
