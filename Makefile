@@ -307,7 +307,7 @@ bench: native-tree ## Measure the compiled build beside etcd and Valkey (25 minu
 	$(WITH_PLOTS) $(RUN) -m benchmarks.overview --output $(RESULTS)/latest.json $(BENCH_ARGS)
 
 # make bench-collections BENCH_ARGS="--only hot-key jobs"      repeats two parts; the others are pinning, large and kills
-bench-collections: native-tree .venv-redis/.installed ## Measure hashes, lists, sorted sets, Celery and RQ (20 minutes).
+bench-collections: native-tree .venv-redis/.installed ## Measure hashes, lists, sorted sets, Celery and RQ (45 minutes).
 	$(RUN) -m benchmarks.overview --collections --output $(RESULTS)/latest.json $(BENCH_ARGS)
 
 bench-publish: setup ## Write the figures of the last runs of these two into the documents.

@@ -2,7 +2,7 @@
 
 The whole run takes about 25 minutes on two cores, 16 GB of memory and 20 GB of disk. The result file is saved
 after each workload. With --only, the chosen workloads replace their earlier results in it, and the others stay.
-With --collections it measures Redis' collections and job queues instead, in about 20 minutes.
+With --collections it measures Redis' collections and job queues instead, in about 45 minutes.
 
 Exit status: 0 = measured; 1 = a workload failed or is invalid; 3 = a part was skipped, because a program is missing;
 130 = ended by Ctrl-C or SIGTERM. A missed target is reported, and does not fail the run.
