@@ -174,8 +174,10 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
         world.run_until(world.now_ns + MOMENT_MS * NS_PER_MS)
     actors.stop()
     # Automatic splits wait until all nodes are up, and then run one after the other. A rate limit stretches one
-    # attempt of a split to some 15 s, and a new leader begins it again.
-    converge_ms = 3 * HEAL_MS if world.plan.auto_split or world.plan.copy_bytes_per_second else HEAL_MS
+    # attempt of a split to some 15 s, and a new leader begins it again. A call on thousands of keys may be logged one
+    # key at a time, and each key may then wait for its pages.
+    is_slow = world.plan.auto_split or world.plan.copy_bytes_per_second or world.plan.cached_pages
+    converge_ms = 3 * HEAL_MS if is_slow else HEAL_MS
     verdict.converged_ms = run_until(
         world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=converge_ms
     )
