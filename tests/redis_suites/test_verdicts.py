@@ -41,6 +41,14 @@ def test_an_excluded_test_must_fail(suite: str, outcome: str, verdict: str) -> N
     assert verdict == judged(suite, Result("a.py::test_zrangestore_empty_destination[0]", outcome)).outcome
 
 
+def test_a_rule_with_a_file_holds_only_there() -> None:
+    """Two files may have tests of the same name."""
+    results = [
+        Result(f"tests/{name}.py::Test::test_config_set", "failed") for name in ("test_commands", "test_cluster")
+    ]
+    assert ["left out", "failed"] == [judged("redis-py-cluster", each).outcome for each in results]
+
+
 def test_a_file_of_redis_py_is_collected_unless_it_is_listed(tmp_path: Path) -> None:
     """A file that a later release adds is not overlooked."""
     for name in ("conftest", "test_hash", "test_new", "test_retry", "test_search_result"):

@@ -37,7 +37,11 @@ def excluded(suite: str, *, unreliable: bool) -> dict[str, str]:
         for rule in RULES["tests"]
         if fnmatchcase(suite, rule["suites"]) and rule.get("unreliable", False) == unreliable
     ]
-    return {rf"::test_({name})(\[|$)": rule["reason"] for rule in rules for name in rule["names"].split()}
+    return {
+        rf"{rule.get('file', '')}.*::test_({name})(\[|$)": rule["reason"]
+        for rule in rules
+        for name in rule["names"].split()
+    }
 
 
 def judged(suite: str, result: Result) -> Result:
