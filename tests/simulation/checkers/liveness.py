@@ -55,8 +55,8 @@ def heal_a_majority(world: World) -> int:
     world.heal(core)
     waiting = start_probes(world)
     took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
-    if took < 0 and not world.problems and (refill_ms := _refill_ms(world)):
-        more = run_until(world, lambda: not waiting(), bound_ms=refill_ms)
+    if took < 0 and not world.problems and (further_ms := _refill_ms(world) + _catch_up_ms(world)):
+        more = run_until(world, lambda: not waiting(), bound_ms=further_ms)
         took = -1 if more < 0 else BOUND_MS + more
     if took < 0 and not world.problems:
         excused = [
@@ -101,6 +101,21 @@ def _refill_ms(world: World) -> int:
     if settings.raft.committed_bytes_max_per_ready > 1 or not missing:
         return 0
     return 2 * max(missing) * settings.raft.tick_ns // NS_PER_MS + BOUND_MS // 2
+
+
+def _catch_up_ms(world: World) -> int:
+    """Returns the further time that lagging followers need in a world in which each round trip carries one entry. It
+    allows a tick for each entry, and is 0 in other worlds.
+    """
+    raft = world.plan.settings.raft
+    if raft.append_bytes_max > 1 or raft.inflight_messages_max > 1:
+        return 0
+    last_indexes: dict[ShardId, list[int]] = {}
+    for node in world.healed:
+        if (engine := world.nodes[node].engine) is not None:
+            for replica in engine.replicas.values():
+                last_indexes.setdefault(replica.shard, []).append(replica.raft.last_index)
+    return max((max(each) - min(each) for each in last_indexes.values()), default=0) * raft.tick_ns // NS_PER_MS
 
 
 def choose_core(world: World) -> frozenset[NodeId]:
