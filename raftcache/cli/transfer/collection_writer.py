@@ -112,8 +112,8 @@ class CollectionWriter:
         """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
         Only the `ttl` that comes with the last part is used.
         """
-        batches = list(batch_elements(part.elements))
-        if not part.number and not part.more and len(batches) == 1 and part.type != "stream":
+        is_whole = not part.number and not part.more
+        if is_whole and part.type != "stream" and len(list(batch_elements(part.elements))) == 1:
             key = part.key
             self.add_to_batch(key, [[b"DEL", key], *_add_commands(key, part.type, part.elements), ttl.command(key)])
             return
