@@ -995,13 +995,13 @@ def watch_resumes_from_now(patch: Patches) -> None:
     "lagging watches",
 )
 def now_of_a_follower(patch: Patches) -> None:
-    def read_revision(self: hub.WatchHub, feed: ShardFeed) -> None:
+    def start_confirming(self: hub.WatchHub, feed: ShardFeed) -> None:
         from_now = all(cursor.from_now for cursor in feed.unconfirmed)
         hub.Request = partial(Request, consistency=Consistency.STALE) if from_now else Request
         original(self, feed)
         hub.Request = Request
 
-    original = patch.set(hub.WatchHub, "_read_revision", read_revision)
+    original = patch.set(hub.WatchHub, "_start_confirming", start_confirming)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------

@@ -147,13 +147,19 @@ class WatchHub:
             feed = self._feed_of(cursor.shard)
             feed.watchers[watcher] = None
             feed.unconfirmed[cursor] = None
-            self._read_revision(feed)
+            self._start_confirming(feed)
         return watcher
 
     def resume(self, watcher: Watcher) -> None:
         """Continues a paused watcher. The sink's owner calls it when the sink accepts events again."""
         while watcher.paused:
             self._join(watcher.paused.pop())
+
+    def read_revision(self, shard: ShardId, done: Callable[[Reply], None]) -> None:
+        """Reads the shard's revision linearizably, and calls `done` with a `ScanResult` that has it, or with an error."""
+        deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
+        request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=shard)
+        self._submit([request], CallbackSink(done))
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
         """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later turns."""
@@ -232,15 +238,13 @@ class WatchHub:
             self.fetcher.request_commit_push(shard)
         return self._feeds[shard]
 
-    def _read_revision(self, feed: ShardFeed) -> None:
+    def _start_confirming(self, feed: ShardFeed) -> None:
         """Starts one linearizable read of the shard's revision for all unconfirmed cursors, unless one is in flight."""
         if feed.confirming or not feed.unconfirmed:
             return
         cursors = list(feed.unconfirmed)
         feed.unconfirmed, feed.confirming = {}, True
-        deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
-        request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=feed.shard)
-        self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
+        self.read_revision(feed.shard, lambda reply: self._queue_work(self._confirm(feed, cursors, reply)))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
         """Confirms `cursors` with the shard's revision in `reply`, or ends their watchers if the read has failed."""
@@ -269,7 +273,7 @@ class WatchHub:
                     self._create(watcher)
             yield WATCHER_COST
         feed.confirming = False
-        self._read_revision(feed)
+        self._start_confirming(feed)
 
     def _create(self, watcher: Watcher) -> None:
         """Starts a watcher whose cursors are all confirmed, and tells its sink the starting position."""
@@ -340,7 +344,7 @@ class WatchHub:
             cursor.is_confirmed = old.is_confirmed
             if not cursor.is_confirmed:
                 feed.unconfirmed[cursor] = None
-                self._read_revision(feed)
+                self._start_confirming(feed)
             elif is_paused:
                 watcher.paused.append(cursor)
             elif not watcher.unconfirmed:

@@ -14,8 +14,11 @@ class CachingWire:
         """The replies to `fetch` that no later message has invalidated, by key."""
         self.invalidated: list[bytes | None] = []
         """The keys of the invalidations that `take` has not returned yet. None stands for a null invalidation."""
+        self.invalidated_before_reply: list[bytes | None] = []
+        """What `invalidated` held when the last of `replies` arrived."""
+        self.replies: list[object] = []
+        """The replies to commands other than `fetch` that `call` has not returned."""
         self._fetching: list[bytes] = []
-        self._replies: list[object] = []
         self._reader = hiredis.Reader(replyError=str)
         wire.call("HELLO 3")
         wire.write = self._on_data
@@ -29,7 +32,8 @@ class CachingWire:
                 for key in message[1] or list(self.copies):
                     self.copies.pop(key, None)
             elif not self._fetching:
-                self._replies.append(message)
+                self.replies.append(message)
+                self.invalidated_before_reply = list(self.invalidated)
             elif (key := self._fetching.pop(0)) and not isinstance(message, str):
                 self.copies[key] = message
 
@@ -42,8 +46,8 @@ class CachingWire:
         """Sends the commands one after the other, and returns the last reply."""
         for command in commands:
             self.wire.send(command)
-            self.wire.servers.until(lambda: bool(self._replies))
-            reply = self._replies.pop(0)
+            self.wire.servers.until(lambda: bool(self.replies))
+            reply = self.replies.pop(0)
         return reply
 
     def take(self, ticks: int = 2) -> list[bytes | None]:

@@ -303,8 +303,12 @@ class _BlockedCommand(BlockingCommand):
         if self.is_waiting:
             self._set_waiting(-1)
         self._owner.remove(self)
-        self.client.blocking = None
-        self.client.complete(self._pending, encode(reply, self.client.protocol))
+        client, encoded = self.client, encode(reply, self.client.protocol)
+        client.blocking = None
+        if client.tracking is not None and not client.tracking.options.redirect and isinstance(reply, EncodedReply):
+            client.tracker.after_invalidations(client.tracking, partial(client.complete, self._pending, encoded))
+        else:
+            client.complete(self._pending, encoded)
 
     def _stop_idling(self) -> None:
         """Ends the idle time since the last attempt, and leaves that time out of the command's reported latency."""

@@ -20,9 +20,9 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
 from raftcache.shard.watch.hub import WatchHub
-from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CountKeys
+from raftcache.statemachine.operations import CountKeys, ScanResult
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
@@ -103,6 +103,24 @@ class DatabaseFeed:
         if number == self._number and isinstance(failure_of(reply), NamespaceNotFound):
             self.close()
             self._databases.refresh(self._namespace, None)
+
+    def start_barrier(self) -> Callable[[], bool]:
+        """Returns a function that tells whether all changes that are committed now have been handled. It never returns
+        True if a gap or a split comes first.
+        """
+        if self._watcher is None or not self.is_live:
+            return lambda: True
+        hub, watcher = self._watcher
+        cursors = list(watcher.cursors)
+        replies: dict[WatchCursor, Reply] = {}
+        for cursor in cursors:
+            hub.read_revision(cursor.shard, partial(replies.__setitem__, cursor))
+
+        def has_passed(cursor: WatchCursor) -> bool:
+            result = replies[cursor].result if cursor in replies else None
+            return isinstance(result, ScanResult) and cursor.current_revision() >= result.revision
+
+        return lambda: not (self._busy or watcher.ended) and all(map(has_passed, cursors))
 
     def close(self) -> None:
         """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started a new watcher."""

@@ -8,6 +8,8 @@ Rules of this file:
   only saves time: the feed reports the write too. Keys that a script does not declare are left to the feed.
 - A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
   TTL ends that it had when it was read.
+- The element that a blocking command gets follows the invalidations of all earlier writes, as in Redis. So a worker does
+  not read a job's data from a stale cache.
 - While no client tracks, there is no feed and no timer.
 """
 
@@ -41,6 +43,8 @@ START_POLL_SECONDS: Final = 0.005
 """How often a waiting command checks whether the change feeds of the databases have started. A feed starts in about one
 round trip.
 """
+BARRIER_POLL_SECONDS: Final = tuple(0.0005 * 2**doublings for doublings in range(10))
+"""The pauses between the checks whether the feeds have caught up for a blocking command, half a second in all."""
 LONG_KEY_BYTES: Final = 4 << 10
 """A longer key is not tracked: a read invalidates it at once."""
 EARLY_INVALIDATIONS_MAX: Final = 1024
@@ -180,6 +184,24 @@ class Tracker:
         """
         for name in keys if tracking.tracks_reads() else []:
             tracking.invalidate((tracking.client.namespace, name))
+
+    def after_invalidations(self, tracking: TrackingClient, done: Callable[[], None]) -> None:
+        """Calls `done` once the client has been told of all writes that are committed now. If a feed takes too long for
+        that, the client is told to drop all its copies.
+        """
+        feeds = [each for each in self._feeds.values() if tracking.options.bcast or tracking in each.readers]
+        barriers, pauses = [each.start_barrier() for each in feeds], iter(BARRIER_POLL_SECONDS)
+
+        def poll() -> None:
+            if tracking.reader and not all(has_passed() for has_passed in barriers):
+                if pause := next(pauses, 0.0):
+                    self._env.loop.call_later(pause, poll)
+                    return
+                self._invalidate_all(tracking)
+            tracking.send_invalidations(self._env.gateway.clock.monotonic_ns())
+            done()
+
+        poll()
 
     def on_written(self, client: ClientState, commands: list[list[bytes]], replies: list[bytes]) -> None:
         """Invalidates the keys that `commands` may have written. It is called for every client, tracking or not, before
