@@ -100,10 +100,12 @@ class CollectionWriter:
         self._batch: dict[bytes, list[Command]] = {}
         """The commands that write each small collection that is not sent yet, by key."""
         self._batch_bytes = self._batch_commands = self._batch_words = 0
+        self._expects_parts = False
+        """Whether a large collection has begun, and is neither written nor abandoned yet."""
         self._temporary = b""
-        """The key under which a large collection is being built, or empty if there is none or it was refused."""
+        """The key under which the latest attempt builds a large collection."""
         self._is_created = False
-        """Whether the temporary key has been written yet."""
+        """Whether that key exists."""
         self._spool = SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it is closed with this object
         """The elements of the large collection that is being written."""
         weakref.finalize(self, self._spool.close)
@@ -119,9 +121,9 @@ class CollectionWriter:
             return
         if not part.number:
             self.flush()
-            self._end_key()
-            self._temporary, self._is_created = temporary_key(part.key), False
-        if not self._temporary:
+            self._end_collection()
+            self._expects_parts = True
+        if not self._expects_parts:
             return
         marshal.dump(part.elements, self._spool)
         try:
@@ -146,10 +148,11 @@ class CollectionWriter:
         self._batch_words += words
 
     def abandon(self) -> None:
-        """Deletes the temporary key, if there is one. `write` then ignores the remaining parts of its collection."""
-        temporary = self._end_key()
-        if temporary and self._is_created:
-            self._run([[b"DEL", temporary]])
+        """Drops the large collection that is under way, if any. `write` then ignores its remaining parts."""
+        was_created = self._is_created
+        self._end_collection()
+        if was_created:
+            self._run([[b"DEL", self._temporary]])
 
     def flush(self) -> None:
         """Writes the buffered collections. If that is refused, it writes them one by one to find the key at fault."""
@@ -202,13 +205,11 @@ class CollectionWriter:
         if "no such key" not in str(rename_reply):
             _check([rename_reply])
             self.written += 1
-        self._end_key()
+        self._end_collection()
 
-    def _end_key(self) -> bytes:
-        """Forgets the temporary key, and returns it."""
+    def _end_collection(self) -> None:
         self._spool.truncate(self._spool.seek(0))
-        temporary, self._temporary = self._temporary, b""
-        return temporary
+        self._expects_parts = self._is_created = False
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
         """Runs `commands`. Returns the error if a key is invalid, too large or forbidden, and raises any other error."""
