@@ -86,16 +86,19 @@ def start_probes(world: World) -> Callable[[], list[int]]:
     return waiting
 
 
+def _healed_replicas(world: World) -> list[Replica]:
+    engines = [engine for node in world.healed if (engine := world.nodes[node].engine) is not None]
+    return [replica for engine in engines for replica in engine.replicas.values()]
+
+
 def _refill_ms(world: World) -> int:
     """Returns the further time that damaged logs need in a world in which they fetch only one entry in each tick, and
     the time for an election after that. It is 0 in other worlds, and if no log is known to lack entries.
     """
     settings = world.plan.settings
-    engines = [engine for node in world.healed if (engine := world.nodes[node].engine) is not None]
     missing = [
         max(0, floor[1] - replica.raft.last_index)
-        for engine in engines
-        for replica in engine.replicas.values()
+        for replica in _healed_replicas(world)
         if (floor := replica.raft.vote_floor) is not None and floor[1] != OPEN_END
     ]
     if settings.raft.committed_bytes_max_per_ready > 1 or not missing:
@@ -111,10 +114,8 @@ def _catch_up_ms(world: World) -> int:
     if raft.append_bytes_max > 1 or raft.inflight_messages_max > 1:
         return 0
     last_indexes: dict[ShardId, list[int]] = {}
-    for node in world.healed:
-        if (engine := world.nodes[node].engine) is not None:
-            for replica in engine.replicas.values():
-                last_indexes.setdefault(replica.shard, []).append(replica.raft.last_index)
+    for replica in _healed_replicas(world):
+        last_indexes.setdefault(replica.shard, []).append(replica.raft.last_index)
     return max((max(each) - min(each) for each in last_indexes.values()), default=0) * raft.tick_ns // NS_PER_MS
 
 

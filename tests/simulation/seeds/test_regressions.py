@@ -18,7 +18,7 @@ from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.settings import EngineSettings
 from tests.framework.settings import with_settings
 from tests.simulation.checkers.convergence import run_until
-from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, heal_a_majority
+from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, choose_core, heal_a_majority
 from tests.simulation.faults.plan import HOUR_MS, Plan
 from tests.simulation.workloads.clients import StaleReader
 from tests.simulation.world.nodes import SimulatedNode, _Scheduler
@@ -164,6 +164,19 @@ def test_logs_that_refill_one_entry_in_each_tick_are_alive() -> None:
         segment, offset = log._find_segment(log.segment_of(index)), log._offsets[index - log.start_index - 1]
         node.end("a kill", "kill", 10)
         node.disk.flip_bit(segment.path, offset, 0)
+    assert heal_a_majority(world) > BOUND_MS
+    assert [] == world.problems
+
+
+@pytest.mark.slow
+def test_a_follower_that_gets_one_entry_in_each_round_trip_is_alive() -> None:
+    """The liveness check waits beyond its bound while the follower that the majority needs is catching up."""
+    settings = with_settings(EngineSettings(), append_bytes_max=1, inflight_messages_max=1, sync_inline_below_us=-1)
+    world = started(replace(calm_plan(settings), left_out="down"))
+    victim = world.nodes[min(choose_core(world))]
+    victim.end("a kill", "kill", HOUR_MS)
+    write(world, 450)
+    victim.degraded = "slow disk"
     assert heal_a_majority(world) > BOUND_MS
     assert [] == world.problems
 
