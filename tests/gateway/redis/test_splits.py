@@ -61,6 +61,35 @@ class Workloads:
 
             return self.repeat(step)
 
+    def functions(self) -> int:
+        """Each round replaces the library, and the new code must run at once in every shard."""
+
+        def step(prefix: str, number: int) -> None:
+            if prefix.startswith(TAGS[0]):
+                body = f"function(keys) return {{{number}, redis.call('hincrby', keys[1], 'calls', 1)}} end"
+                source = f"#!lua name={self.name}\nredis.register_function('{self.name}', {body})"
+                self.client.function_load(source, replace=True)
+            assert [number, number] == self.client.fcall(self.name, 1, f"{prefix}:hash")
+            assert [1] == self.client.hexpire(f"{prefix}:hash", 900, "calls")
+
+        return self.repeat(step)
+
+    def groups(self) -> int:
+        with ThreadPoolExecutor(1) as worker:
+
+            def step(prefix: str, number: int) -> None:
+                stream = f"{prefix}:stream"
+                if number == 1:
+                    self.client.xgroup_create(stream, "workers", mkstream=True)
+                read = worker.submit(self.client.xreadgroup, "workers", "worker", {stream: ">"}, block=0)
+                self.stop.wait(0.005)
+                entry = self.client.xadd(stream, {"number": number})
+                assert entry in repr(read.result()).encode()
+                assert 1 == self.client.xpending(stream, "workers")["pending"]
+                assert 1 == self.client.xack(stream, "workers", entry)
+
+            return self.repeat(step)
+
     def subscriptions(self) -> int:
         self.client.config_set("notify-keyspace-events", "KA")
         with self.client.pubsub() as subscriber:
@@ -96,14 +125,14 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
         with (
             redis.Redis("127.0.0.1", port_of(first, "redis"), socket_timeout=180) as standalone,
             redis.RedisCluster("127.0.0.1", port_of(first, "redis_cluster"), socket_timeout=180) as clustered,
-            ThreadPoolExecutor(8) as pool,
+            ThreadPoolExecutor(12) as pool,
         ):
             standalone.mset({f"idle{number}": number for number in range(1000)})
             clients = [Workloads("standalone", standalone, stop), Workloads("cluster", clustered, stop)]
             running = [
                 pool.submit(work)
                 for each in clients
-                for work in (each.counters, each.scripts, each.queues, each.subscriptions)
+                for work in (each.counters, each.scripts, each.functions, each.queues, each.groups, each.subscriptions)
             ]
             try:
                 for _ in range(2):
@@ -115,7 +144,7 @@ def test_clients_see_no_error_and_exact_results(tmp_path: Path, kind: str) -> No
             rounds = [each.result() for each in running]
             assert min(rounds) > 1
             assert 4 == len([each for each in cluster.info().shards if each.ranges])
-            assert 1000 + 2 * 5 * len(TAGS) == standalone.dbsize() == len(set(standalone.scan_iter(count=500)))
+            assert 1000 + 2 * 7 * len(TAGS) == standalone.dbsize() == len(set(standalone.scan_iter(count=500)))
         for node in cluster.nodes:
             with redis.Redis("127.0.0.1", port_of(node, "redis"), socket_timeout=180) as client:
                 # This leaves out unknown commands, such as the CLIENT MAINT_NOTIFICATIONS of redis-py's handshake.
