@@ -15,8 +15,8 @@ Rules of this file:
 - EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis,
   a command that is no longer allowed gets NOPERM, and the others run.
 
-Caveat: WATCH misses a TTL that was changed and changed back, and an absent key whose creation and deletion are both
-concurrent with the EXEC.
+Caveat: WATCH misses a change of a TTL or a SWAPDB that was reversed, and an absent key whose creation and deletion are
+both concurrent with the EXEC.
 """
 
 from collections import deque

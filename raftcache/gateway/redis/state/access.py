@@ -35,8 +35,9 @@ RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it retries a password check that the node was unable to run."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
-_ON_KEYS: Final = "No permissions to access a key"
-_ON_CHANNELS: Final = "No permissions to access a channel"
+NO_KEY_PERMISSION: Final = "No permissions to access a key"
+NO_CHANNEL_PERMISSION: Final = "No permissions to access a channel"
+NO_COMMAND_PERMISSION: Final = "User {user} has no permissions to run the '{command}' command"
 _NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
 
 OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]
@@ -234,13 +235,13 @@ class ClientAccess:
             self.call_user = self.permissions.user_id
         elif needs is RequiredRight.PUBLISH:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
-                raise self.deny(command.method, _ON_CHANNELS, forbidden)
+                raise self.deny(command.method, NO_CHANNEL_PERMISSION, forbidden)
         elif needs is RequiredRight.SUBSCRIBE or needs is RequiredRight.PSUBSCRIBE:
             for name in paced(call.arguments[1:]):
                 if not self.may_subscribe(name, is_pattern=needs is RequiredRight.PSUBSCRIBE):
-                    raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
+                    raise self.deny(command.method, NO_CHANNEL_PERMISSION, "subscribe to this channel or pattern")
         elif forbidden := self._forbidden_command(call, namespace):
-            words = f"User {self.user_name()} has no permissions to run the '{command.name}' command"
+            words = NO_COMMAND_PERMISSION.format(user=self.user_name(), command=command.name)
             raise self.deny(command.method, words, forbidden)
         elif needs is RequiredRight.EVAL or command.lists_keys:
             self._require_keys(call, namespace)
@@ -268,7 +269,7 @@ class ClientAccess:
     def _require_keys(self, call: CommandCall, namespace: str) -> None:
         """Raises `PermissionDenied` unless the user has the rights that `call` needs on its keys in `namespace`."""
         if forbidden := self._rights_in(namespace).forbidden_on_keys(call.command, call.arguments, call.keys):
-            raise self.deny(call.command.method, _ON_KEYS, forbidden)
+            raise self.deny(call.command.method, NO_KEY_PERMISSION, forbidden)
 
     def _forbidden_command(self, call: CommandCall, namespace: str) -> str:
         """Returns "" if the user may run the command of `call` in `namespace`, and otherwise the words that complete

@@ -35,6 +35,7 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
     text,
 )
+from raftcache.gateway.redis.state.access import NO_CHANNEL_PERMISSION, NO_COMMAND_PERMISSION, NO_KEY_PERMISSION
 
 WORK_UNIT_ARGUMENTS: Final = 8
 """So many arguments of a `redis.call` count as a unit of work. Unlike a client's arguments, no other limit sums them."""
@@ -201,9 +202,9 @@ class ScriptBridge:
         rights = self._rights
         if rights is not None and command.run is not None and (forbidden := _forbidden(rights, command, arguments)):
             self._view.forbidden = forbidden
-            words = f"User {rights.user} has no permissions to run the '{command.name}' command"
+            words = NO_COMMAND_PERMISSION.format(user=rights.user, command=command.name)
             if command.needs is RequiredRight.KEYS or command.needs is RequiredRight.PUBLISH:
-                words = f"No permissions to access a {'key' if command.needs is RequiredRight.KEYS else 'channel'}"
+                words = NO_KEY_PERMISSION if command.needs is RequiredRight.KEYS else NO_CHANNEL_PERMISSION
             raise CommandError(f"ERR ACL failure in script: {words}: user {rights.user} may not {forbidden}")
         return command
 
