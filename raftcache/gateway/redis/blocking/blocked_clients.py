@@ -303,12 +303,17 @@ class _BlockedCommand(BlockingCommand):
         if self.is_waiting:
             self._set_waiting(-1)
         self._owner.remove(self)
-        client, encoded = self.client, encode(reply, self.client.protocol)
+        client, tracking, encoded = self.client, self.client.tracking, encode(reply, self.client.protocol)
         client.blocking = None
-        if client.tracking is not None and not client.tracking.options.redirect and isinstance(reply, EncodedReply):
-            client.tracker.after_invalidations(client.tracking, partial(client.complete, self._pending, encoded))
-        else:
+        if tracking is None or tracking.options.redirect or not (encoded and isinstance(reply, EncodedReply)):
             client.complete(self._pending, encoded)
+        else:
+            client.charge(len(encoded))
+            client.tracker.call_after_invalidations(tracking, partial(self._send_held_reply, encoded))
+
+    def _send_held_reply(self, encoded: bytes) -> None:
+        self.client.charge(-len(encoded))
+        self.client.complete(self._pending, encoded)
 
     def _stop_idling(self) -> None:
         """Ends the idle time since the last attempt, and leaves that time out of the command's reported latency."""

@@ -190,6 +190,15 @@ class TrackingClient:
                 if client.protocol == 3:
                     _push(client, [b"tracking-redir-broken", self.options.redirect])
 
+    def send_invalidations_now(self, now_ns: int) -> None:
+        """Like `send_invalidations`, for a client without REDIRECT. If its rights are not current, it gets the null
+        invalidation, which needs no rights.
+        """
+        if self.client.access.is_current():
+            self.send_invalidations(now_ns)
+        else:
+            self._send(_Invalidation(is_null=True), self.client)
+
     def _send(self, message: _Invalidation, receiver: ClientState) -> None:
         """Sends `message` to `receiver`. As in Redis, a RESP2 client gets it only if it is a subscriber and the target
         of REDIRECT.

@@ -9,6 +9,7 @@ Rules of this file:
 
 from collections.abc import Callable
 from contextlib import suppress
+from enum import IntEnum
 from functools import partial
 from typing import Final
 
@@ -18,6 +19,7 @@ from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.ids import ShardId
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchEvents, WatchFilter
@@ -33,6 +35,15 @@ PROBE_INTERVAL_NS: Final = NS_PER_SECOND
 """The interval at which a live feed checks whether its database was flushed. During a gap, the feed instead reports the
 gap again at this interval. It equals the default election timeout, after which a watch that hears nothing also ends.
 """
+
+
+class Barrier(IntEnum):
+    """The state of a wait for a feed to catch up. The state of several waits is the highest of theirs."""
+
+    PASSED = 0
+    WAITING = 1
+    BROKEN = 2
+    """Changes may have been missed."""
 
 
 class DatabaseFeed:
@@ -104,23 +115,28 @@ class DatabaseFeed:
             self.close()
             self._databases.refresh(self._namespace, None)
 
-    def start_barrier(self) -> Callable[[], bool]:
-        """Returns a function that tells whether all changes that are committed now have been handled. It never returns
-        True if a gap or a split comes first.
+    def start_barrier(self, reads: dict[ShardId, Reply | None]) -> Callable[[], Barrier]:
+        """Returns a function that tells whether all changes that are committed now have been handled.
+
+        Barriers that start together share `reads`, which gets one read of each shard's revision.
         """
         if self._watcher is None or not self.is_live:
-            return lambda: True
+            return lambda: Barrier.PASSED if self._number is None else Barrier.BROKEN
         hub, watcher = self._watcher
         cursors = list(watcher.cursors)
-        replies: dict[WatchCursor, Reply] = {}
-        for cursor in cursors:
-            hub.read_revision(cursor.shard, partial(replies.__setitem__, cursor))
+        for shard in [cursor.shard for cursor in cursors if cursor.shard not in reads]:
+            reads[shard] = None
+            hub.read_revision(shard, partial(reads.__setitem__, shard))
 
-        def has_passed(cursor: WatchCursor) -> bool:
-            result = replies[cursor].result if cursor in replies else None
-            return isinstance(result, ScanResult) and cursor.current_revision() >= result.revision
+        def state_of(cursor: WatchCursor) -> Barrier:
+            if (reply := reads[cursor.shard]) is None:
+                return Barrier.WAITING
+            if cursor.is_replaced or not isinstance(reply.result, ScanResult):
+                return Barrier.BROKEN
+            is_behind = self._busy or cursor.current_revision() < reply.result.revision
+            return Barrier.WAITING if is_behind else Barrier.PASSED
 
-        return lambda: not (self._busy or watcher.ended) and all(map(has_passed, cursors))
+        return lambda: Barrier.BROKEN if watcher.ended else max(map(state_of, cursors))
 
     def close(self) -> None:
         """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started a new watcher."""

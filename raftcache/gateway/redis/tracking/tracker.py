@@ -13,7 +13,7 @@ Rules of this file:
 - While no client tracks, there is no feed and no timer.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
 from typing import Any, Final
@@ -31,8 +31,10 @@ from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
-from raftcache.gateway.redis.tracking.feed import DatabaseFeed
+from raftcache.gateway.redis.tracking.feed import Barrier, DatabaseFeed
 from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
+from raftcache.ids import ShardId
+from raftcache.shard.request import Reply
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
@@ -74,6 +76,8 @@ class Tracker:
         """The clients with the option BCAST. They are told of the changes in all databases, as in Redis."""
         self._feeds: dict[str, DatabaseFeed] = {}
         """The feeds of the databases that some client tracks, by the names of their namespaces."""
+        self._held: list[tuple[TrackingClient, Callable[[], None]]] = []
+        """The arguments of this event-loop iteration's calls of `call_after_invalidations`."""
         self._checking = False
         """Whether the timer for `_check` is running."""
         self._early_invalidations = 0
@@ -185,24 +189,6 @@ class Tracker:
         for name in keys if tracking.tracks_reads() else []:
             tracking.invalidate((tracking.client.namespace, name))
 
-    def after_invalidations(self, tracking: TrackingClient, done: Callable[[], None]) -> None:
-        """Calls `done` once the client has been told of all writes that are committed now. If a feed takes too long for
-        that, the client is told to drop all its copies.
-        """
-        feeds = [each for each in self._feeds.values() if tracking.options.bcast or tracking in each.readers]
-        barriers, pauses = [each.start_barrier() for each in feeds], iter(BARRIER_POLL_SECONDS)
-
-        def poll() -> None:
-            if tracking.reader and not all(has_passed() for has_passed in barriers):
-                if pause := next(pauses, 0.0):
-                    self._env.loop.call_later(pause, poll)
-                    return
-                self._invalidate_all(tracking)
-            tracking.send_invalidations(self._env.gateway.clock.monotonic_ns())
-            done()
-
-        poll()
-
     def on_written(self, client: ClientState, commands: list[list[bytes]], replies: list[bytes]) -> None:
         """Invalidates the keys that `commands` may have written. It is called for every client, tracking or not, before
         the client gets its encoded `replies`. Failed commands have no replies in that list.
@@ -245,6 +231,45 @@ class Tracker:
 
     def _reset_early_invalidations(self) -> None:
         self._early_invalidations = 0
+
+    # --- Replies that wait for invalidations --------------------------------------------------------------------------
+
+    def call_after_invalidations(self, tracking: TrackingClient, done: Callable[[], None]) -> None:
+        """Calls `done` once the client has been told of all writes that are committed now. If a feed has a gap or takes
+        too long, the client is told to drop all its copies instead.
+        """
+        if not self._held:
+            self._env.loop.call_soon(self._start_barriers)
+        self._held.append((tracking, done))
+
+    def _start_barriers(self) -> None:
+        held, self._held = self._held, []
+        reads: dict[ShardId, Reply | None] = {}
+        self.maintain_feeds()
+        for tracking, done in held:
+            barriers = [
+                feed.start_barrier(reads)
+                for namespace, feed in self._feeds.items()
+                if tracking in feed.readers or (tracking.options.bcast and tracking.readable_in(namespace).ranges)
+            ]
+            self._poll_barriers(tracking, barriers, iter(BARRIER_POLL_SECONDS), done)
+
+    def _poll_barriers(
+        self,
+        tracking: TrackingClient,
+        barriers: list[Callable[[], Barrier]],
+        pauses: Iterator[float],
+        done: Callable[[], None],
+    ) -> None:
+        if tracking.reader:
+            state = max([each() for each in barriers], default=Barrier.PASSED)
+            if state is Barrier.WAITING and (pause := next(pauses, 0.0)):
+                self._env.loop.call_later(pause, partial(self._poll_barriers, tracking, barriers, pauses, done))
+                return
+            if state is not Barrier.PASSED:
+                self._invalidate_all(tracking)
+            tracking.send_invalidations_now(self._env.gateway.clock.monotonic_ns())
+        done()
 
     # --- Changes and gaps ---------------------------------------------------------------------------------------------
 

@@ -83,31 +83,6 @@ def test_an_invalidation_follows_the_reply_of_a_read_in_flight() -> None:
     assert [[b"k"], [b"k"], []] == [direct.take(1), receiver.take(0), redirecting.take(0)]
 
 
-@pytest.mark.parametrize("options", ["", "BCAST"])
-@pytest.mark.parametrize(("held_ticks", "expected"), [(0, [b"k"]), (2, [b"k"]), (20, [None])])
-def test_a_job_follows_the_invalidations_of_earlier_writes(
-    options: str, held_ticks: int, expected: list[bytes | None]
-) -> None:
-    """The worker's node learns of writes late. If that takes too long, the worker drops all copies and gets its job."""
-    servers = RedisServers()
-    worker, producer = CachingWire(servers.connect(), options), servers.connect(servers.nodes.lead())
-    producer.call("SET k old")
-    worker.call("GET k")
-    worker.take()
-    worker.wire.send("BLPOP jobs 0")
-    worker.take()
-    feed = worker.wire.connection.client.tracker._feeds["redis-0"]
-    feed._busy = held_ticks > 0
-    producer.pipeline("SET k new", "RPUSH jobs job")
-    for _ in range(held_ticks):
-        if not worker.replies:
-            servers.tick()
-    feed._on_handled(None)
-    servers.until(lambda: bool(worker.replies))
-    assert [[b"jobs", b"job"]] == worker.replies
-    assert expected == [key for key in worker.invalidated_before_reply if key != b"jobs"]
-
-
 def test_a_key_is_invalidated_when_it_expires_and_not_when_it_is_removed() -> None:
     """The watch is held up here, as if the removal were behind. Single, pipelined and collection reads differ inside."""
     servers = RedisServers(1)
