@@ -105,7 +105,7 @@ class NamespaceAdmin:
         namespace = (await self._update(lambda old: old)).by_name.get(name)
         listed = await self._update_names(name, lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
-        return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}")
+        return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}", dropped=namespace)
 
     async def rename(self, name: str, *, new_name: str) -> str:
         """Renames a namespace.
@@ -222,10 +222,16 @@ class NamespaceAdmin:
         )
         return parts
 
-    async def _wait_until_propagated(self, listed: NamespaceList, name: str, response: str) -> str:
-        """Waits for the nodes and the shards of `name` to adopt `listed`. Returns `response`, with any warning."""
+    async def _wait_until_propagated(
+        self, listed: NamespaceList, name: str, response: str, *, dropped: Namespace | None = None
+    ) -> str:
+        """Waits for the nodes and the shards of `name` to adopt `listed`. Returns `response`, with any warning.
+
+        It also waits for the shards of a `dropped` namespace, because a backup lists it for as long as they do.
+        """
+        namespaces = [each for each in (listed.by_name.get(name), dropped) if each is not None]
         try:
-            await self._await_adoption(listed, [listed.named(name)] if name in listed.by_name else [], by_nodes=True)
+            await self._await_adoption(listed, namespaces, by_nodes=True)
         except Unavailable:
             return f"{response}; some shards do not know it yet, and will follow: see `raftcache status`"
         return response

@@ -6,14 +6,19 @@ from typing import Any
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
+from raftcache.controller.quota_allocator import QuotaAllocator
+from raftcache.errors import Unavailable
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.service import KvService
+from raftcache.ids import ShardId
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.server.listeners import build_routes
 from raftcache.shard.routing.forwarding import decode_requests
+from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, SHARD_CLOSED
-from raftcache.statemachine.operations import ImportRecords, OpenShard, Operation, Put, PutMany
+from raftcache.statemachine.operations import ImportRecords, OpenShard, Operation, Put, PutMany, SetNamespaces
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.caller import put_item
 from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, call_of
@@ -155,6 +160,29 @@ def test_drop_returns_when_both_children_know_it() -> None:
     open_children_at_poll(nodes, 6)
     assert "namespace n is dropped" == administer(nodes, admin_of(nodes).drop("n"))
     assert [True, False, False] == [number in nodes.machine(each).namespaces.shares for each in (SHARD, LOWER, UPPER)]
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_drop_waits_for_a_shard_that_learns_of_it_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a backup that begins after the drop would bring the namespace back."""
+    nodes = SplitCluster()
+    administer(nodes, admin_of(nodes).create("n", NamespaceChange()))
+    number = nodes[1].engine.metadata.namespaces.named("n").number
+    propose, clock = InternalProposals.propose, nodes[1].clock
+    until_ns = clock.monotonic_ns() + NS_PER_SECOND
+
+    def propose_late(self: InternalProposals, shard: ShardId, operation: Operation, done: Callable[..., None]) -> None:
+        is_drop = isinstance(operation, SetNamespaces) and len(operation.allocation.shares) == 1
+        if is_drop and clock.monotonic_ns() < until_ns:
+            done(Unavailable("the shard is busy"))
+        else:
+            propose(self, shard, operation, done)
+
+    monkeypatch.setattr(InternalProposals, "propose", propose_late)
+    monkeypatch.setattr(QuotaAllocator, "tick", lambda _: None)
+    assert "namespace n is dropped" == administer(nodes, admin_of(nodes).drop("n"))
+    assert number not in nodes.machine(SHARD).namespaces.shares
 
 
 @pytest.mark.slow

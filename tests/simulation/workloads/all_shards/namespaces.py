@@ -183,9 +183,9 @@ class NamespaceWorkload(SequentialWorkload):
 
     def _drop(self) -> Steps:
         self._deletions.append(span := Span(self.world.now_ns))
-        yield from self._call(lambda node: NamespaceAdmin(node).drop(NAME))
-        span.end_ns = self.world.now_ns
-        self.world.checker.count("namespaces dropped")
+        if "do not know it yet" not in (yield from self._call(lambda node: NamespaceAdmin(node).drop(NAME))):
+            span.end_ns = self.world.now_ns
+            self.world.checker.count("namespaces dropped")
 
     def _convert(self) -> Steps:
         async def look_up(name: str, node: Node) -> tuple[Namespace, str]:
