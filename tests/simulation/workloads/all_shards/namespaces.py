@@ -50,6 +50,8 @@ class Span:
 
     start_ns: int
     end_ns: float = math.inf
+    is_known_to_shards: bool = True
+    """False for a drop that has returned with a warning. It holds for reads, but a backup may not show it yet."""
 
 
 class NamespaceWorkload(SequentialWorkload):
@@ -101,15 +103,18 @@ class NamespaceWorkload(SequentialWorkload):
         if not isinstance(value, Exception):
             self._judge([key], {key: value} if value else {}, start_ns, "a read")
 
-    def _judge(self, keys: Iterable[bytes], found: dict[bytes, bytes], start_ns: int, reader: str) -> None:
+    def _judge(
+        self, keys: Iterable[bytes], found: dict[bytes, bytes], start_ns: int, reader: str, *, is_backup: bool = False
+    ) -> None:
         """Checks what `reader`, which began at `start_ns` and ends now, has found of `keys`."""
+        visible = [each for each in self._deletions if each.is_known_to_shards or not is_backup]
         if SECRET in found:
             self.world.fail("namespace: rights", f"{reader} of {NAME} has a key of {OLD}")
         for key, write in [(key, self._writes[key]) for key in keys if key != SECRET]:
             if key not in found:
                 if write.end_ns < start_ns and all(each.end_ns < write.start_ns for each in self._deletions):
                     self.world.fail("namespace: lost", f"{reader} lacks {key!r}")
-            elif any(write.end_ns < each.start_ns and each.end_ns < start_ns for each in self._deletions):
+            elif any(write.end_ns < each.start_ns and each.end_ns < start_ns for each in visible):
                 self.world.fail("namespace: deleted", f"{reader} has {key!r}")
             elif found[key] != b"1":
                 self.world.fail("namespace: value", f"{reader} has {found[key]!r} under {key!r}")
@@ -125,7 +130,7 @@ class NamespaceWorkload(SequentialWorkload):
             if request.namespace == NAME
             for saved in request.keys
         }
-        self._judge(self._writes, found, start_ns, f"backup {archive.name}")
+        self._judge(self._writes, found, start_ns, f"backup {archive.name}", is_backup=True)
         self._saved = sorted(found)
 
     def _revoke_guest(self) -> Steps:
@@ -183,9 +188,9 @@ class NamespaceWorkload(SequentialWorkload):
 
     def _drop(self) -> Steps:
         self._deletions.append(span := Span(self.world.now_ns))
-        if "do not know it yet" not in (yield from self._call(lambda node: NamespaceAdmin(node).drop(NAME))):
-            span.end_ns = self.world.now_ns
-            self.world.checker.count("namespaces dropped")
+        response = yield from self._call(lambda node: NamespaceAdmin(node).drop(NAME))
+        span.end_ns, span.is_known_to_shards = self.world.now_ns, "do not know it yet" not in response
+        self.world.checker.count("namespaces dropped")
 
     def _convert(self) -> Steps:
         async def look_up(name: str, node: Node) -> tuple[Namespace, str]:
