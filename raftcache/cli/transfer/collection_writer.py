@@ -105,7 +105,7 @@ class CollectionWriter:
         self._temporary = b""
         """The key under which the latest attempt builds a large collection."""
         self._is_created = False
-        """Whether that key exists."""
+        """Whether `_temporary` has been written, and is neither renamed nor abandoned yet."""
         self._spool = SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 # it is closed with this object
         """The elements of the large collection that is being written."""
         weakref.finalize(self, self._spool.close)

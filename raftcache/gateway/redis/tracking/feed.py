@@ -37,13 +37,13 @@ gap again at this interval. It equals the default election timeout, after which 
 """
 
 
-class Barrier(IntEnum):
-    """The state of a wait for a feed to catch up. The state of several waits is the highest of theirs."""
+class BarrierState(IntEnum):
+    """How far a wait for a feed to catch up has come. Of several states, `max` picks the one that decides."""
 
     PASSED = 0
     WAITING = 1
     BROKEN = 2
-    """Changes may have been missed."""
+    """The feed has a gap, or a shard was split or cannot be read, so waiting longer would not help."""
 
 
 class DatabaseFeed:
@@ -115,28 +115,28 @@ class DatabaseFeed:
             self.close()
             self._databases.refresh(self._namespace, None)
 
-    def start_barrier(self, reads: dict[ShardId, Reply | None]) -> Callable[[], Barrier]:
+    def start_barrier(self, reads: dict[ShardId, Reply | None]) -> Callable[[], BarrierState]:
         """Returns a function that tells whether all changes that are committed now have been handled.
 
         Barriers that start together share `reads`, which gets one read of each shard's revision.
         """
         if self._watcher is None or not self.is_live:
-            return lambda: Barrier.PASSED if self._number is None else Barrier.BROKEN
+            return lambda: BarrierState.PASSED if self._number is None else BarrierState.BROKEN
         hub, watcher = self._watcher
         cursors = list(watcher.cursors)
         for shard in [cursor.shard for cursor in cursors if cursor.shard not in reads]:
             reads[shard] = None
             hub.read_revision(shard, partial(reads.__setitem__, shard))
 
-        def state_of(cursor: WatchCursor) -> Barrier:
+        def state_of(cursor: WatchCursor) -> BarrierState:
             if (reply := reads[cursor.shard]) is None:
-                return Barrier.WAITING
+                return BarrierState.WAITING
             if cursor.is_replaced or not isinstance(reply.result, ScanResult):
-                return Barrier.BROKEN
+                return BarrierState.BROKEN
             is_behind = self._busy or cursor.current_revision() < reply.result.revision
-            return Barrier.WAITING if is_behind else Barrier.PASSED
+            return BarrierState.WAITING if is_behind else BarrierState.PASSED
 
-        return lambda: Barrier.BROKEN if watcher.ended else max(map(state_of, cursors))
+        return lambda: BarrierState.BROKEN if watcher.ended else max(map(state_of, cursors))
 
     def close(self) -> None:
         """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started a new watcher."""

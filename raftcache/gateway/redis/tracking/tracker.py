@@ -31,7 +31,7 @@ from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
-from raftcache.gateway.redis.tracking.feed import Barrier, DatabaseFeed
+from raftcache.gateway.redis.tracking.feed import BarrierState, DatabaseFeed
 from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
@@ -77,7 +77,7 @@ class Tracker:
         self._feeds: dict[str, DatabaseFeed] = {}
         """The feeds of the databases that some client tracks, by the names of their namespaces."""
         self._held: list[tuple[TrackingClient, Callable[[], None]]] = []
-        """The arguments of this event-loop iteration's calls of `call_after_invalidations`."""
+        """The clients whose barriers start together in the next event-loop iteration, each with its callback."""
         self._checking = False
         """Whether the timer for `_check` is running."""
         self._early_invalidations = 0
@@ -257,16 +257,16 @@ class Tracker:
     def _poll_barriers(
         self,
         tracking: TrackingClient,
-        barriers: list[Callable[[], Barrier]],
+        barriers: list[Callable[[], BarrierState]],
         pauses: Iterator[float],
         done: Callable[[], None],
     ) -> None:
         if tracking.reader:
-            state = max([each() for each in barriers], default=Barrier.PASSED)
-            if state is Barrier.WAITING and (pause := next(pauses, 0.0)):
+            state = max([each() for each in barriers], default=BarrierState.PASSED)
+            if state is BarrierState.WAITING and (pause := next(pauses, 0.0)):
                 self._env.loop.call_later(pause, partial(self._poll_barriers, tracking, barriers, pauses, done))
                 return
-            if state is not Barrier.PASSED:
+            if state is not BarrierState.PASSED:
                 self._invalidate_all(tracking)
             tracking.send_invalidations_now(self._env.gateway.clock.monotonic_ns())
         done()
