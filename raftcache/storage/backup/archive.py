@@ -44,6 +44,10 @@ PART_BYTES = 16 << 20
 
 Object stores reach full speed at about this size. A save buffers one part per shard, and loses it if interrupted.
 """
+FILE_BYTES_MAX = 64 << 20
+"""The largest part or file of users that is read. A part ends with the block that takes it beyond `PART_BYTES`."""
+MANIFEST_BYTES_MAX = 512 << 20
+"""The largest manifest that is read. It needs about 400 bytes for each part, and for each namespace in each shard."""
 SYNC_BYTES = 512 << 10
 """The bytes written to a local file between two fsyncs. It is small because each fsync delays the log writes of a node
 on the same disk.
@@ -235,15 +239,23 @@ class BackupArchive:
 
     def manifest(self) -> BackupManifest:
         """Reads the backup's manifest. Raises: `Corruption` if it is missing or damaged, `UnsupportedVersion`."""
-        return BackupManifest.decode(self._read(MANIFEST), path=f"{self.url}/{MANIFEST}")
+        return BackupManifest.decode(self._read(MANIFEST, MANIFEST_BYTES_MAX), path=f"{self.url}/{MANIFEST}")
 
     def read_shard(self, shard: SavedShard) -> Iterator[Columns]:
         """Yields the verified records of a saved shard, block by block, as lists of keys and of records.
 
         Raises: `Corruption`, possibly only after the last block.
         """
-        blocks = blocks_of(map(self._read_part, shard.parts))
-        return verify_records(shard.head, (block.columns() for block in blocks if block.records))
+        return verify_records(shard.head, (block.columns() for block in self._read_blocks(shard) if block.records))
+
+    def _read_blocks(self, shard: SavedShard) -> Iterator[BackupBlock]:
+        """Yields the compressed blocks of a shard, as long as they unpack to no more than the manifest says."""
+        left_bytes = sum(part.plain_bytes for part in shard.parts)
+        for block in blocks_of(map(self._read_listed, shard.parts)):
+            left_bytes -= block.plain_bytes
+            if left_bytes < 0:
+                raise Corruption(f"shard {shard.head.shard} of {self.url} unpacks to more than the manifest says")
+            yield block
 
     def read_auth(self, manifest: BackupManifest) -> AuthTable:
         """Returns the verified users, roles and tokens of the complete backup that `manifest` describes. A backup of
@@ -254,27 +266,27 @@ class BackupArchive:
         assert manifest.complete, f"{self.url} is unfinished"
         if manifest.auth is None:
             return AuthTable()
-        path, data = f"{self.url}/{manifest.auth.file}", self._read(manifest.auth.file)
-        if sha256(data).hexdigest() != manifest.auth.sha256:
-            raise Corruption(f"{path} fails its checksum")
         try:
-            return decode_saved_table(data)
+            return decode_saved_table(self._read_listed(manifest.auth))
         except InvalidRequest as error:
-            raise Corruption(f"{path}: {error.message}") from error
+            raise Corruption(f"{self.url}/{manifest.auth.file}: {error.message}") from error
 
-    def _read_part(self, part: BackupPart) -> bytes:
-        """Returns the content of a part. Raises: `Corruption` if it is missing or fails its checksum."""
-        data = self._read(part.file)
-        if sha256(data).hexdigest() != part.sha256:
-            raise Corruption(f"{self.url}/{part.file} fails its checksum ({len(data)} of {part.stored_bytes} bytes)")
+    def _read_listed(self, entry: BackupPart | SavedAuth) -> bytes:
+        """Returns the content of a file that the manifest lists. Raises: `Corruption` if it is missing or differs."""
+        path, data = f"{self.url}/{entry.file}", self._read(entry.file, FILE_BYTES_MAX)
+        if sha256(data).hexdigest() != entry.sha256:
+            raise Corruption(f"{path} fails its checksum")
         return data
 
     # --- Files --------------------------------------------------------------------------------------------------------
 
-    def _read(self, file: str) -> bytes:
-        """Returns the content of one of the backup's files. Raises: `Corruption` if it is missing."""
+    def _read(self, file: str, bytes_max: int) -> bytes:
+        """Returns the bytes of one of the backup's files. Raises: `Corruption` if it is missing or too large."""
         with _as_archive_error(f"{self.url}/{file}"):
             try:
+                found = self._files.info(f"{self._directory}/{file}")
+                if found["type"] != "file" or (found["size"] or 0) > bytes_max:
+                    raise Corruption(f"{self.url}/{file} is not a regular file of at most {bytes_max >> 20} MiB")
                 return bytes(self._files.cat_file(f"{self._directory}/{file}"))
             except FileNotFoundError:
                 raise Corruption(f"{self.url}/{file} is missing") from None
@@ -328,8 +340,8 @@ def _write_durably(path: Path, data: bytes) -> None:
     for directory in reversed(created):
         directory.mkdir(mode=0o700, exist_ok=True)
     draft = path.with_name(f"{path.name}.draft")
-    draft.touch(mode=0o600)
-    with draft.open("wb") as file:
+    # A symbolic link in place of the draft would lead the write out of the backup.
+    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb") as file:
         for offset in range(0, len(data), SYNC_BYTES):
             file.write(data[offset : offset + SYNC_BYTES])
             file.flush()

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -21,12 +22,18 @@ FORMAT_WITHOUT_USERS = 1
 RECOVERED = 0
 """The `BackupSource.node` of a shard that was not read from a running node, but rebuilt from data directories."""
 
+UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]
+"""Milliseconds since 1970, within the years that `datetime` can show."""
+_FileName = Annotated[str, msgspec.Meta(pattern=r"\A(shard|auth)-[0-9a-z.-]{1,64}\Z")]
+"""The name of a file in the backup's own folder. It can be neither a path nor a URL."""
+_Decoded = TypeVar("_Decoded")
+
 
 @dataclass(slots=True, frozen=True)
 class BackupPart:
     """The manifest's entry for one part file. A shard's saved data is cut into such files at block boundaries."""
 
-    file: str
+    file: _FileName
     sha256: str
     stored_bytes: int
     plain_bytes: int
@@ -57,7 +64,7 @@ class SavedShard:
 class SavedAuth:
     """The manifest's entry for the file of users, roles and tokens. It holds no hash of a secret."""
 
-    file: str
+    file: _FileName
     sha256: str
     enabled: bool
     users: int
@@ -74,7 +81,7 @@ class BackupManifest:
     cluster: int
     settings: dict[str, str]
     """The cluster-wide settings at the time of the backup, as `raftcache cluster set` takes them."""
-    started_ms: int
+    started_ms: UnixMs
     complete: bool = False
     shards: dict[int, SavedShard] = field(default_factory=dict)
     auth: SavedAuth | None = None
@@ -149,8 +156,7 @@ class BackupManifest:
 
     def encode(self) -> bytes:
         """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
-        fields = asdict(self) | {"format": FORMAT}
-        return json.dumps(fields | {"sha256": _digest(fields)}, indent=1).encode()
+        return encode_fields(asdict(self))
 
     @staticmethod
     def decode(data: bytes, *, path: str) -> "BackupManifest":
@@ -158,22 +164,50 @@ class BackupManifest:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        try:
-            fields = json.loads(data)
-            intact = fields.pop("sha256") == _digest(fields)
-        except (ValueError, LookupError, TypeError, AttributeError):
-            intact = False
-        if not intact:
-            raise Corruption(f"{path} fails its checksum")
-        if (found := fields.pop("format")) > FORMAT:
-            raise UnsupportedVersion(f"{path} has format {found}, and this release reads up to {FORMAT}: upgrade it")
-        try:
-            manifest = msgspec.convert(fields, BackupManifest, str_keys=True)
-        except msgspec.ValidationError as error:
-            raise Corruption(f"{path} is malformed: {error}") from error
-        if manifest.complete and manifest.auth is None and found != FORMAT_WITHOUT_USERS:
+        return BackupManifest.from_fields(decode_fields(data, path=path), path=path)
+
+    @staticmethod
+    def from_fields(fields: dict[str, object], *, path: str) -> "BackupManifest":
+        """Builds a manifest from the result of `decode_fields`. Raises: `Corruption`."""
+        manifest = convert_fields(fields, BackupManifest, path=path)
+        if manifest.complete and manifest.auth is None and fields["format"] != FORMAT_WITHOUT_USERS:
             raise Corruption(f"{path} does not name the file with the users and roles")
+        if any(len({part.file for part in shard.parts}) < len(shard.parts) for shard in manifest.shards.values()):
+            raise Corruption(f"{path} names a part twice")
+        ranges = [pair for shard in manifest.shards.values() for pair in shard.head.ranges]
+        if not all(len(pair) == 2 and 0 <= pair[0] <= pair[1] <= SLOT_COUNT for pair in ranges):
+            raise Corruption(f"{path} names slots that do not exist")
         return manifest
+
+
+def encode_fields(fields: dict[str, object]) -> bytes:
+    """Returns `fields` as JSON, with the format version and a checksum."""
+    fields = fields | {"format": FORMAT}
+    return json.dumps(fields | {"sha256": _digest(fields)}, indent=1).encode()
+
+
+def decode_fields(data: bytes, *, path: str) -> dict[str, object]:
+    """Parses what `encode_fields` has returned, in this or an older release. Raises: `Corruption`, `UnsupportedVersion`."""
+    try:
+        fields: dict[str, object] = json.loads(data)
+        intact = fields.pop("sha256") == _digest(fields)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        intact = False
+    if not intact:
+        raise Corruption(f"{path} fails its checksum")
+    if not isinstance(found := fields.get("format"), int):
+        raise Corruption(f"{path} has no format version")
+    if found > FORMAT:
+        raise UnsupportedVersion(f"{path} has format {found}, and this release reads up to {FORMAT}: upgrade it")
+    return fields
+
+
+def convert_fields(fields: dict[str, object], kind: type[_Decoded], *, path: str) -> _Decoded:
+    """Builds the dataclass `kind` from `fields`, and checks their types. Raises: `Corruption`."""
+    try:
+        return msgspec.convert(fields, kind, str_keys=True)
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise Corruption(f"{path} is malformed: {error}") from error
 
 
 def _renamed_since(head: BackupShardHeader, listed: list[Namespace]) -> list[str]:

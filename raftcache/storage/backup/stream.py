@@ -38,6 +38,12 @@ BLOCK_BYTES = 256 << 10
 """The uncompressed size at which a block of a backup ends. This much stays in the CPU cache."""
 COMPRESSION_LEVEL = 1
 """The fastest regular Zstandard level, because a backup takes its CPU time from a host that serves clients."""
+BLOCK_BYTES_MAX = 32 << 20
+"""The largest block, compressed or not, which bounds the memory of a reader. The last record of a block may have 17 MiB,
+and the keys of the small records before it less than 15 MiB.
+"""
+BLOCK_RECORDS_MAX = BLOCK_BYTES // HASH_BYTES
+"""The most records in a block. Every record is longer than its checksum."""
 
 _BLOCK = struct.Struct(">III")
 END = _BLOCK.pack(0, 0, 0)
@@ -126,8 +132,12 @@ class BackupBlock:
 
     def _plain(self) -> bytes:
         """Returns the block's decompressed content. Raises: `Corruption` if it cannot be decompressed."""
+        frame = self.data[_BLOCK.size :]
         try:
-            return zstandard.decompress(self.data[_BLOCK.size :])
+            # The library allocates the size that the frame declares, and never writes more.
+            if zstandard.frame_content_size(frame) != self.plain_bytes:
+                raise Corruption(f"a block does not unpack to the {self.plain_bytes} bytes that it declares")
+            return zstandard.decompress(frame)
         except zstandard.ZstdError as error:
             raise Corruption(f"a block cannot be decompressed: {error}") from error
 
@@ -202,13 +212,15 @@ def verify_records(head: BackupShardHeader, columns: Iterable[Columns]) -> Itera
 def blocks_of(pieces: Iterable[bytes]) -> Iterator[BackupBlock]:
     """Splits a backup stream, given in pieces of any size, into its blocks, including the end block.
 
-    Raises: `Corruption` if the end block is missing.
+    Raises: `Corruption` if the end block is missing, or a block is too large.
     """
     held = bytearray()
     for piece in pieces:
         held += piece
         while len(held) >= _BLOCK.size:
             compressed_bytes, plain_bytes, records = _BLOCK.unpack_from(held)
+            if max(compressed_bytes, plain_bytes) > BLOCK_BYTES_MAX or records > BLOCK_RECORDS_MAX:
+                raise Corruption(f"a block is too large: {records} records, {max(compressed_bytes, plain_bytes)} bytes")
             size = _BLOCK.size + compressed_bytes
             if len(held) < size:
                 break
