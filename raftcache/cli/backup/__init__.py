@@ -1,6 +1,7 @@
 """The commands that save, verify and restore backups, and that rescue the data of a lost cluster.
 
 - `commands`: `raftcache backup save`, `schedule`, `expect`, `list`, `verify` and `restore`.
+- `keys`: `raftcache backup keygen`, and the options that name a key file.
 - `save`: copies every shard of a running cluster into a backup.
 - `schedule`: makes, verifies and reports one backup in each period of a schedule.
 - `interval`: tells the cluster how often to expect a backup.

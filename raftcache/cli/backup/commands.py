@@ -11,6 +11,7 @@ import click
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import YEAR_MS
 from raftcache.cli.backup.interval import report_interval
+from raftcache.cli.backup.keys import KEY_MISMATCH_HINT, key_file_options, keygen, read_candidates
 from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -23,6 +24,7 @@ from raftcache.net.addresses import hide_passwords
 
 if TYPE_CHECKING:
     from raftcache.storage.backup.archive import BackupArchive
+    from raftcache.storage.backup.keys import BackupKeyFile
     from raftcache.storage.backup.manifest import BackupManifest
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
@@ -42,6 +44,9 @@ def backup() -> None:
     raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
     """
+
+
+backup.add_command(keygen)
 
 
 def _location_and_name_arguments(function: Decorated) -> Decorated:
@@ -72,6 +77,7 @@ def _interval_ms(text: str) -> int:
     help="Verify the backup, then keep only the newest N that were saved without a NAME. It asks before it deletes several.",
 )
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
+@key_file_options
 @_rate_option(None)
 @yes_option
 @target_options
@@ -80,6 +86,7 @@ def save(
     *,
     location: str,
     name: str | None,
+    key_file: "BackupKeyFile | None",
     keep: int | None,
     resume: bool,
     yes: bool,
@@ -97,6 +104,7 @@ def save(
     \b
     raftcache backup save ./backups
     raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
+    raftcache backup save ./backups --key-file backup.key
     raftcache backup save ./backups --resume
     """
     from raftcache.cli.backup.retention import BackupSeries
@@ -108,12 +116,12 @@ def save(
         raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
     if name is not None and keep is not None:
         raise click.UsageError("--keep applies only to backups that are named by their time: leave NAME out")
-    series = BackupSeries(location)
+    series = BackupSeries(location, key_file=key_file)
     with _translate_archive_errors():
         if resume:
-            archive = _find_backup(location, name, complete=False)
+            archive = _find_backup(location, name, key_file, complete=False)
         else:
-            archive = BackupArchive(location, name) if name else series.archive_at(SystemClock().wall_ms())
+            archive = BackupArchive(location, name, key_file) if name else series.archive_at(SystemClock().wall_ms())
         # The scheduler trusts its complete backups, including one that an operator has resumed.
         reads_back = keep is not None or archive.name.startswith(NAME_PREFIX)
         try:
@@ -157,12 +165,22 @@ def save(
 @click.option(
     "--keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True, help="Number of backups to keep."
 )
+@key_file_options
 @_rate_option(None)
 @yes_option
 @target_options
 @output_option
 def schedule(
-    *, location: str, every: int, at: datetime, keep: int, yes: bool, rate: int | None, target: Target, output: str
+    *,
+    location: str,
+    key_file: "BackupKeyFile | None",
+    every: int,
+    at: datetime,
+    keep: int,
+    yes: bool,
+    rate: int | None,
+    target: Target,
+    output: str,
 ) -> None:
     """Save regularly and delete old backups, until SIGTERM.
 
@@ -181,7 +199,7 @@ def schedule(
     offset_ms = (at.hour * 60 + at.minute) * 60_000
     plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate, deletes_excess=yes)
     with suppress(KeyboardInterrupt), interrupt_on_termination():
-        for archive, manifest in BackupScheduler(location, target, plan).run():
+        for archive, manifest in BackupScheduler(location, target, plan, key_file).run():
             _print_backup("verified", archive, manifest, output)
             note(f"the next backup is due at {format_timestamp(plan.period_of(manifest.started_ms).stop, 'seconds')}")
 
@@ -207,8 +225,9 @@ def expect(interval: int, target: Target, output: str) -> None:
 
 @backup.command("list")
 @click.argument("location")
+@key_file_options
 @output_option
-def list_backups(location: str, output: str) -> None:
+def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -> None:
     """List the backups in a location.
 
     Reads only their manifests, and needs no cluster.
@@ -216,25 +235,32 @@ def list_backups(location: str, output: str) -> None:
     \b
     raftcache backup list ./backups
     """
-    from raftcache.storage.backup.archive import ArchivePermissionError, BackupArchive
+    from raftcache.storage.backup.archive import ArchivePermissionError, BackupArchive, BackupKeyMismatch
 
     documents, rows = [], []
     with _translate_archive_errors():
-        for archive in BackupArchive.all_in(location):
+        for archive in BackupArchive.all_in(location, key_file):
             try:
                 manifest = archive.manifest()
+            except BackupKeyMismatch as error:
+                state = "needs-key" if error.key_id else "unauthenticated"
+                started, key_id = format_timestamp(error.started_ms, "seconds"), error.key_id or None
+                documents.append({"name": archive.name, "state": state, "started": started, "key_id": key_id})
+                rows.append([archive.name, state, started, *"-----", key_id or "none"])
+                continue
             except (RaftCacheError, ArchivePermissionError) as error:
                 note(str(error))
                 documents.append({"name": archive.name, "state": "unreadable"})
-                rows.append([archive.name, "unreadable", *"------"])
+                rows.append([archive.name, "unreadable", *"-------"])
                 continue
             documents.append(document := _backup_document(archive, manifest))
             cells = [document[field] for field in ("name", "state", "started", "cluster", "shards", "records")]
-            rows.append([*cells, _format_size(document["stored_bytes"]), document["access_control"] or "-"])
+            cells += [_format_size(document["stored_bytes"]), document["access_control"] or "-"]
+            rows.append([*cells, manifest.key_id or "none"])
     if output == JSON:
         write_json("backups", {"backups": documents})
     elif rows:
-        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE", "AUTH")
+        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE", "AUTH", "ENCRYPTION")
         click.echo(table(headings, rows, right=("SHARDS", "RECORDS", "SIZE")))
     else:
         note(f"no backups in {hide_passwords(location)}")
@@ -242,8 +268,9 @@ def list_backups(location: str, output: str) -> None:
 
 @backup.command()
 @_location_and_name_arguments
+@key_file_options
 @output_option
-def verify(location: str, name: str | None, output: str) -> None:
+def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", output: str) -> None:
     """Check that a backup is complete and undamaged.
 
     Checks every file and every record, and each shard against the hash that it had in the cluster. Needs no cluster. NAME defaults
@@ -255,7 +282,7 @@ def verify(location: str, name: str | None, output: str) -> None:
     from raftcache.cli.backup.restore import verify_backup
 
     with _translate_archive_errors():
-        archive = _find_backup(location, name, complete=True)
+        archive = _find_backup(location, name, key_file, complete=True)
         manifest = verify_backup(archive)
     _print_backup("verified", archive, manifest, output)
 
@@ -265,12 +292,15 @@ def verify(location: str, name: str | None, output: str) -> None:
 @click.option("--namespace", metavar="NAME", help="Restore only this namespace, into a cluster that is in use.")
 @click.option("--into", metavar="NAME", help="The name that it gets there, which must be free. Default: its own.")
 @click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens. It opens no closed backup.")
+@key_file_options
 @_rate_option("0")
 @target_options
 @output_option
 def restore(
+    *,
     location: str,
     name: str | None,
+    key_file: "BackupKeyFile | None",
     namespace: str | None,
     into: str | None,
     without_users: bool,
@@ -298,13 +328,13 @@ def restore(
 
     if namespace is not None:
         _restore_namespace(
-            location, name, target, namespace=namespace, into=into or namespace, rate=rate, output=output
+            location, name, key_file, target, namespace=namespace, into=into or namespace, rate=rate, output=output
         )
         return
     if into is not None:
         raise click.UsageError("--into needs --namespace, which says what to restore")
     with _translate_archive_errors():
-        archive = _find_backup(location, name, complete=True)
+        archive = _find_backup(location, name, key_file, complete=True)
         cluster, begun = restore_backup(archive, target, with_users=not without_users, bytes_per_second=rate)
     revision, switch = str(begun.revision), "on" if begun.access_control else "off"
     text = (
@@ -315,19 +345,29 @@ def restore(
 
 
 def _restore_namespace(
-    location: str, name: str | None, target: Target, *, namespace: str, into: str, rate: int, output: str
+    location: str,
+    name: str | None,
+    key_file: "BackupKeyFile | None",
+    target: Target,
+    *,
+    namespace: str,
+    into: str,
+    rate: int,
+    output: str,
 ) -> None:
     """Restores `namespace` from the backup `name`, or from the newest one, under the name `into`, and prints the result."""
     from raftcache.cli.backup.namespace_restore import restore_namespace
 
     with interrupt_on_termination(), _translate_archive_errors():
-        archive = _find_backup(location, name, complete=True)
+        archive = _find_backup(location, name, key_file, complete=True)
         keys, expired = restore_namespace(archive, target, name=namespace, into=into, bytes_per_second=rate)
     text = f"restored {plural(keys, 'key')} of {archive.url} into namespace {into}; {expired:,} had expired"
     show(output, "namespace-restore", {"name": archive.name, "namespace": into, "keys": keys, "expired": expired}, text)
 
 
-def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
+def _find_backup(
+    location: str, name: str | None, key_file: "BackupKeyFile | None", *, complete: bool
+) -> "BackupArchive":
     """Returns the backup `name` in `location`. Without a name, it returns the newest complete backup, or the newest
     unfinished one if `complete` is false.
 
@@ -339,11 +379,11 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
     shown = hide_passwords(location)
     hint = f"`raftcache backup list {shown}` shows those that exist"
     if name is not None:
-        if not (archive := BackupArchive(location, name)).exists():
+        if not (archive := BackupArchive(location, name, key_file)).exists():
             raise CliError(f"there is no backup {archive.url}", code=ExitCode.NOT_FOUND, hint=hint)
         return archive
-    manifests = {archive: archive.manifest() for archive in BackupArchive.all_in(location)}
-    fitting = [archive for archive, manifest in manifests.items() if manifest.complete == complete]
+    manifests = read_candidates(location, key_file, lambda manifest: manifest.complete == complete)
+    fitting = list(manifests)
     if not fitting:
         raise CliError(f"{shown} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
     if len({manifests[archive].cluster for archive in fitting}) > 1:
@@ -358,10 +398,12 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
 @contextmanager
 def _translate_archive_errors() -> Iterator[None]:
     """Turns an error of the backup store, or a damaged backup, into a `CliError` with a hint."""
-    from raftcache.storage.backup.archive import ArchiveError
+    from raftcache.storage.backup.archive import ArchiveError, BackupKeyMismatch
 
     try:
         yield
+    except BackupKeyMismatch as error:
+        raise CliError(str(error), code=ExitCode.PERMISSION, hint=KEY_MISMATCH_HINT) from error
     except ArchiveError as error:
         raise CliError(str(error), hint="`raftcache help backup` says what a location needs") from error
     except Corruption as error:
@@ -371,11 +413,12 @@ def _translate_archive_errors() -> Iterator[None]:
 def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest", output: str) -> None:
     """Prints the summary of a backup. `done` is the verb that the line begins with, such as "saved"."""
     document = _backup_document(archive, manifest)
+    encryption = f"encrypted with the key {manifest.key_id}" if manifest.key_id else "not encrypted"
     text = (
         f"{done} {archive.url}: {plural(manifest.key_records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
         f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
         f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
-        f"{plural(document['users'], 'user')}"
+        f"{plural(document['users'], 'user')}; {encryption}"
     )
     show(output, "backup", document, text)
 
@@ -388,6 +431,7 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
         "name": archive.name,
         "state": _state_name(manifest.complete),
         "started": format_timestamp(manifest.started_ms, "seconds"),
+        "key_id": manifest.key_id or None,
         "window_ms": manifest.window_ms,
         "cluster": str(manifest.cluster),
         "shards": len(manifest.shards),

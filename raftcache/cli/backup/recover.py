@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.catalog.settings import settings_as_text
+from raftcache.cli.backup.keys import key_file_options
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import confirm, yes_option
@@ -26,6 +27,7 @@ from raftcache.net.addresses import hide_passwords
 if TYPE_CHECKING:
     from raftcache.auth.table import AuthTable
     from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
+    from raftcache.storage.backup.keys import BackupKeyFile
 
 SHOWN_MAX = 20
 """The most lost keys, key ranges and slot ranges of one shard that the text shows. The JSON document has all."""
@@ -35,6 +37,7 @@ SHOWN_MAX = 20
 @click.argument("directories", nargs=-1, required=True, metavar="DIR...", type=click.Path(exists=True, file_okay=False))
 @click.option("--dry-run", is_flag=True, help="Only report what the directories hold, and what may be missing.")
 @click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
+@key_file_options
 @yes_option
 @click.option("--without-users", is_flag=True, help="Write a backup with access control on, and no users.")
 @output_option
@@ -43,6 +46,7 @@ def recover(
     *,
     dry_run: bool,
     location: str | None,
+    key_file: "BackupKeyFile | None",
     yes: bool,
     without_users: bool,
     output: str,
@@ -76,7 +80,7 @@ def recover(
             if location is not None and not dry_run:
                 auth = _auth_to_save(recovery, without_users=without_users)
                 confirm("where writes are missing, the backup has older values, and deleted keys are back", yes=yes)
-                name = _save_backup(recovery, findings, auth, location)
+                name = _save_backup(recovery, findings, auth, location, key_file)
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
     if output == JSON:
@@ -90,7 +94,8 @@ def recover(
     elif name is not None:
         init = "raftcache init --for-restore" + (" --admin NAME" if auth.enabled else "")
         click.echo(f"Saved. Never start the old nodes again. Start empty nodes, run `{init}`, and then:")
-        click.echo(f"  raftcache backup restore {hide_passwords(location or '')} {name} --endpoints NEW_NODE")
+        options = "--endpoints NEW_NODE" + ("" if key_file is None else " --key-file KEY_FILE")
+        click.echo(f"  raftcache backup restore {hide_passwords(location or '')} {name} {options}")
 
 
 def _access_control_state(auth: "AuthTable | None") -> str:
@@ -206,14 +211,20 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
     }
 
 
-def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], auth: "AuthTable", location: str) -> str:
+def _save_backup(
+    recovery: "UnsafeRecovery",
+    findings: list["RecoveredShard"],
+    auth: "AuthTable",
+    location: str,
+    key_file: "BackupKeyFile | None",
+) -> str:
     """Writes the recovered shards and the users `auth` as a backup into `location`, and returns the backup's name."""
     from raftcache.catalog.libraries import SAVED_LIBRARIES
     from raftcache.storage.backup.archive import BackupArchive
 
     libraries = SAVED_LIBRARIES.encode(list(recovery.metadata.libraries.values())).decode()
     now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)
-    archive = BackupArchive(location, f"recovered-{now_ms}")
+    archive = BackupArchive(location, f"recovered-{now_ms}", key_file)
     states = recovery.rebuild_states(findings)
     archive.save_states(
         states, cluster=recovery.cluster, settings=settings, auth=auth, now_ms=now_ms, libraries=libraries

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.storage.backup.archive import ArchiveError, ArchivePermissionError, BackupArchive
+from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
 
 
@@ -25,16 +26,17 @@ class BackupSeries:
 
     location: str
     prefix: str = ""
+    key_file: BackupKeyFile | None = None
 
     def archive_at(self, time_ms: int) -> BackupArchive:
         """Returns the archive for a new backup that begins at this time, in milliseconds since 1970."""
         started = datetime.fromtimestamp(time_ms // 1000, UTC)
-        return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}")
+        return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}", self.key_file)
 
     def backups_of(self, cluster: int) -> list[tuple[BackupArchive, BackupManifest]]:
         """Returns all backups of a cluster, newest first. One with an unreadable manifest is reported and left out."""
         found = []
-        for archive in BackupArchive.all_in(self.location):
+        for archive in BackupArchive.all_in(self.location, self.key_file):
             if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
                 try:
                     found.append((archive, archive.manifest()))

@@ -263,7 +263,8 @@ class _SaveAttempt:
         begun = self._manifest.shards.get(of.shard)
         parts = begun.parts if begun is not None and begun.source == source else []
         self._progress.advance(records=sum(part.records for part in parts))
-        request = admin_pb2.ReadCopyRequest(of=of, copy=made.copy, offset=sum(part.stored_bytes for part in parts))
+        offset = sum(part.stored_bytes - part.encryption_bytes for part in parts)
+        request = admin_pb2.ReadCopyRequest(of=of, copy=made.copy, offset=offset)
         self._archive.save_shard(self._manifest, source, self._read_blocks(admin, request), begun if parts else None)
         _release_backup_copy(admin, of)
 

@@ -24,6 +24,7 @@ from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
 
 NAME_PREFIX = "scheduled-"
@@ -58,9 +59,13 @@ class BackupSchedule:
 class BackupScheduler:
     """Backs up the cluster `target` into the directory or object store `location`, as often as `schedule` says."""
 
-    def __init__(self, location: str, target: Target, schedule: BackupSchedule) -> None:
+    def __init__(
+        self, location: str, target: Target, schedule: BackupSchedule, key_file: BackupKeyFile | None = None
+    ) -> None:
         # With the interval in the names, an hourly schedule cannot delete the backups of a daily one.
-        self._series = BackupSeries(location, f"{NAME_PREFIX}{format_duration(schedule.interval_ms, unit='ms')}-")
+        self._series = BackupSeries(
+            location, f"{NAME_PREFIX}{format_duration(schedule.interval_ms, unit='ms')}-", key_file
+        )
         self._target = target
         self._schedule = schedule
         self._clock = SystemClock()

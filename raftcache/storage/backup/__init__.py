@@ -6,5 +6,7 @@ The node's event loop touches no record of a backup. Only the CLI accesses the s
 
 - `stream`: the format of one shard's keys in a backup.
 - `manifest`: `manifest.json`, which lists the shards and files of a backup.
+- `keys`: the keys that encrypt and authenticate backups, and their files.
+- `envelope`: the encrypted and authenticated form of a manifest.
 - `archive`: writes and reads a backup in a directory or an object store.
 """

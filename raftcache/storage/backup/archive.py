@@ -4,7 +4,11 @@
     LOCATION/NAME/shard-<shard>-<number>-<checksum>.part
     LOCATION/NAME/auth-<checksum>.json                       users, roles and tokens, with the hashes of their secrets
 
+In an encrypted backup, the manifest is in an envelope, and the other files are age files whose names end in `.age`.
+
 Rules of this file:
+- With a key file, only backups of its keys are read, resumed or deleted. The store never decides whether to authenticate.
+- A backup keeps the key with which it was begun.
 - A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
   moment, and resume after the last part of each shard.
 - A backup is valid once its manifest says `complete`, and never changes until it is deleted. It then has no slot twice.
@@ -34,6 +38,8 @@ from raftcache.auth.table import AuthTable
 from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.net.addresses import hide_passwords
 from raftcache.statemachine.model.records import Records
+from raftcache.storage.backup.envelope import ManifestEnvelope, decode_manifest_file
+from raftcache.storage.backup.keys import BackupKey, BackupKeyFile
 from raftcache.storage.backup.manifest import RECOVERED, BackupManifest, BackupPart, BackupSource, SavedAuth, SavedShard
 from raftcache.storage.backup.stream import END, BackupBlock, Columns, blocks_of, pack, verify_records
 from raftcache.storage.fs.disk import OsDisk
@@ -59,16 +65,28 @@ class ArchiveError(OSError):
 
 
 class ArchivePermissionError(ArchiveError):
-    """Raised when the operating system denies access to a backup's file, usually because another user owns it."""
+    """Raised when this user may not read or write a backup's file, usually because another user owns it."""
+
+
+class BackupKeyMismatch(ArchivePermissionError):
+    """Raised for an encrypted backup whose key was not given, and for a plain backup if a key was given.
+
+    `key_id` ("" if it is plain) and `started_ms` are what the backup claims. Anybody may have written them.
+    """
+
+    def __init__(self, message: str, *, key_id: str, started_ms: int) -> None:
+        super().__init__(message)
+        self.key_id = key_id
+        self.started_ms = started_ms
 
 
 class BackupArchive:
-    """One named backup in a directory or object store, which it saves and reads.
+    """One named backup in a directory or object store, which it saves and reads. With `key_file`, it is encrypted.
 
     Threads may save or read different shards at the same time. Every method may raise `ArchiveError`.
     """
 
-    def __init__(self, location: str, name: str) -> None:
+    def __init__(self, location: str, name: str, key_file: BackupKeyFile | None = None) -> None:
         self.name = name
         self.location = hide_passwords(location)
         """The directory or URL that holds the backup, for messages. A password in it is hidden."""
@@ -77,9 +95,12 @@ class BackupArchive:
             self._files, root = url_to_fs(location, use_listings_cache=False)
         self._directory = f"{root.rstrip('/')}/{name}"
         self._manifest_lock = threading.Lock()
+        self._keys = {} if key_file is None else key_file.load()
+        self._key: BackupKey | None = next(iter(self._keys.values()), None)
+        """The backup's key: the first of the file, until a stored manifest names another."""
 
     @staticmethod
-    def all_in(location: str) -> list["BackupArchive"]:
+    def all_in(location: str, key_file: BackupKeyFile | None = None) -> list["BackupArchive"]:
         """Returns the backups in `location`, sorted by name. A folder that this user may not read counts as a backup,
         because it may hold the newest one.
 
@@ -93,8 +114,8 @@ class BackupArchive:
             names = [Path(path).name for path in paths if _may_exist(files, f"{path}/{MANIFEST}")]
             if not names and files.exists(f"{root}/{MANIFEST}"):
                 folder = os.path.realpath(root) if isinstance(files, LocalFileSystem) else location.rstrip("/")
-                return [BackupArchive(*os.path.split(folder))]
-        return [BackupArchive(location, name) for name in sorted(names)]
+                return [BackupArchive(*os.path.split(folder), key_file)]
+        return [BackupArchive(location, name, key_file) for name in sorted(names)]
 
     def exists(self) -> bool:
         """Returns whether this backup has a manifest, which is true as soon as a save has begun."""
@@ -111,7 +132,8 @@ class BackupArchive:
         if self.exists():
             raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
         manifest = BackupManifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
-        self._write(MANIFEST, manifest.encode())
+        manifest.key_id = "" if self._key is None else self._key.id
+        self._write_manifest(manifest)
         return manifest
 
     def save_shard(
@@ -130,26 +152,26 @@ class BackupArchive:
         for group in _group_into_parts(blocks):
             head, parts = (group[0].head(), []) if saved is None else (saved.head, saved.parts)
             data = b"".join(block.data for block in group)
-            digest = sha256(data).hexdigest()
+            file, digest, size = self._write_listed(f"shard-{head.shard:04}-{len(parts):05}-{{}}.part", data)
             part = BackupPart(
-                file=f"shard-{head.shard:04}-{len(parts):05}-{digest[:8]}.part",
+                file=file,
                 sha256=digest,
-                stored_bytes=len(data),
+                stored_bytes=size,
                 plain_bytes=sum(block.plain_bytes for block in group),
                 records=sum(block.records for block in group),
+                encryption_bytes=size - len(data),
             )
-            self._write(part.file, data)
             saved = SavedShard(head, source, [*parts, part], complete=group[-1].data == END)
             with self._manifest_lock:
                 self._require_unchanged(manifest)
                 manifest.shards[head.shard] = saved
-                self._write(MANIFEST, manifest.encode())
+                self._write_manifest(manifest)
 
     def discard_shards(self, manifest: BackupManifest, shards: Container[int]) -> None:
         """Removes `shards` from the manifest of an unfinished backup. `finish` deletes their files."""
         self._require_unchanged(manifest)
         manifest.shards = {number: each for number, each in manifest.shards.items() if number not in shards}
-        self._write(MANIFEST, manifest.encode())
+        self._write_manifest(manifest)
 
     def finish(
         self,
@@ -181,17 +203,27 @@ class BackupArchive:
                     raise Corruption(f"{self.url}/{part.file} is missing, or has another size")
             for abandoned in _data_files(sizes):
                 self._files.rm_file(f"{self._directory}/{abandoned}")
-        data = auth.encode()
-        digest = sha256(data).hexdigest()
-        saved = SavedAuth(
-            f"auth-{digest[:8]}.json", digest, auth.enabled, len(auth.users), len(auth.roles), len(auth.tokens)
-        )
-        self._write(saved.file, data)
+        file, digest, _ = self._write_listed("auth-{}.json", auth.encode())
+        saved = SavedAuth(file, digest, auth.enabled, len(auth.users), len(auth.roles), len(auth.tokens))
         if verify is not None:
             verify(replace(manifest, auth=saved, complete=True))
             self._require_unchanged(manifest)
         manifest.auth, manifest.libraries, manifest.complete = saved, libraries, True
-        self._write(MANIFEST, manifest.encode())
+        self._write_manifest(manifest)
+
+    def _write_manifest(self, manifest: BackupManifest) -> None:
+        stored = manifest if self._key is None else ManifestEnvelope.of(manifest, self._key, name=self.name)
+        self._write(MANIFEST, stored.encode())
+
+    def _write_listed(self, pattern: str, data: bytes) -> tuple[str, str, int]:
+        """Stores a file for the manifest to list, and returns its name, checksum and size. The start of the checksum
+        replaces the braces in `pattern`.
+        """
+        if self._key is not None:
+            pattern, data = f"{pattern}.age", self._key.encrypt(data)
+        digest = sha256(data).hexdigest()
+        self._write(file := pattern.format(digest[:8]), data)
+        return file, digest, len(data)
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
         """Raises `ArchiveError` if another save has changed the stored manifest."""
@@ -226,7 +258,7 @@ class BackupArchive:
         Raises: `Corruption` or `UnsupportedVersion` if the manifest is unreadable. Nothing is deleted then.
         """
         if (manifest := self.manifest()).complete:
-            self._write(MANIFEST, replace(manifest, complete=False, shards={}, auth=None).encode())
+            self._write_manifest(replace(manifest, complete=False, shards={}, auth=None))
         with _as_archive_error(self.url):
             names = [Path(path).name for path in self._files.ls(self._directory, detail=False)]
             for name in [*_data_files(names), *fnmatch.filter(names, f"{MANIFEST}.draft"), MANIFEST]:
@@ -238,8 +270,24 @@ class BackupArchive:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def manifest(self) -> BackupManifest:
-        """Reads the backup's manifest. Raises: `Corruption` if it is missing or damaged, `UnsupportedVersion`."""
-        return BackupManifest.decode(self._read(MANIFEST, MANIFEST_BYTES_MAX), path=f"{self.url}/{MANIFEST}")
+        """Reads the backup's manifest, and authenticates it if there is a key file.
+
+        Raises: `Corruption` if it is missing, damaged or forged; `BackupKeyMismatch`; `UnsupportedVersion`.
+        """
+        path = f"{self.url}/{MANIFEST}"
+        stored = decode_manifest_file(self._read(MANIFEST, MANIFEST_BYTES_MAX), path=path)
+        if isinstance(stored, BackupManifest):
+            if not self._keys:
+                return stored
+            problem = "is not encrypted, so the key cannot prove who wrote it"
+        elif (key := self._keys.get(stored.key_id)) is not None:
+            manifest = stored.open(key, name=self.name, path=path)
+            self._key = key
+            return manifest
+        else:
+            given = f"the key file has only {', '.join(self._keys)}" if self._keys else "no key file is given"
+            problem = f"is encrypted with the key {stored.key_id}, and {given}"
+        raise BackupKeyMismatch(f"{self.url} {problem}", key_id=stored.key_id, started_ms=stored.started_ms)
 
     def read_shard(self, shard: SavedShard) -> Iterator[Columns]:
         """Yields the verified records of a saved shard, block by block, as lists of keys and of records.
@@ -276,7 +324,7 @@ class BackupArchive:
         path, data = f"{self.url}/{entry.file}", self._read(entry.file, FILE_BYTES_MAX)
         if sha256(data).hexdigest() != entry.sha256:
             raise Corruption(f"{path} fails its checksum")
-        return data
+        return data if self._key is None else self._key.decrypt(data, path=path)
 
     # --- Files --------------------------------------------------------------------------------------------------------
 

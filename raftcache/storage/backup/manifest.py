@@ -13,9 +13,10 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 4
+FORMAT = 5
 """The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
-users, version 3 collections, long keys and pinned namespaces, and version 4 the data types and functions of Redis 7.4.
+users, version 3 collections, long keys and pinned namespaces, version 4 the data types and functions of Redis 7.4, and
+version 5 encryption.
 """
 FORMAT_WITHOUT_USERS = 1
 """The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
@@ -38,6 +39,8 @@ class BackupPart:
     stored_bytes: int
     plain_bytes: int
     records: int
+    encryption_bytes: int = 0
+    """How many of the `stored_bytes` encryption has added to the shard's stream."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -88,6 +91,8 @@ class BackupManifest:
     """The file of users, roles and tokens. It is None only in an unfinished backup, and in one of release 0.3.0."""
     libraries: str = ""
     """The function libraries as JSON (`SAVED_LIBRARIES`), or "" for none. They are from the same moment as the users."""
+    key_id: str = ""
+    """The id of the key that encrypts all files of the backup, or "" if the backup is plain."""
 
     @property
     def parts(self) -> list[BackupPart]:

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.request import Request, urlopen
 
 import click
@@ -72,7 +73,7 @@ def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]
     write = BackupArchive._write
 
     def acting(archive: BackupArchive, file: str, data: bytes) -> None:
-        if file.endswith(".part"):
+        if ".part" in file:
             act(file)
         write(archive, file, data)
 
@@ -200,6 +201,53 @@ def test_an_interrupted_save_goes_on_behind_its_last_part(
     assert "backup" not in str(old.info().notices)
     (tmp_path / "one" / written[1]).write_bytes(b"other")
     assert written[1] in command(old, "backup", "restore", tmp_path, code=ExitCode.FAILURE)
+
+
+@pytest.mark.slow
+def test_an_encrypted_backup_is_resumed_and_restored_only_with_its_key(
+    old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The save continues within a shard after a rotation. A refused restore leaves the new cluster empty and serving."""
+    location, key = tmp_path / "b", ("--key-file", tmp_path / "key")
+
+    def fail(file: str) -> None:
+        if file.startswith("shard-0001-00002"):
+            raise ArchiveError("the store is away")
+
+    command(None, "backup", "keygen", key[1])
+    command(old, "backup", "save", location, "plain")
+    with monkeypatch.context() as failing:
+        before_each_part(failing, fail)
+        command(old, "backup", "save", location, "one", *key, code=ExitCode.FAILURE)
+    part = next(location.glob("one/shard-0001-00001-*.part.age"))
+    command(None, "backup", "keygen", key[1], "--rotate")
+    command(old, "backup", "save", location, "one", "--resume", code=ExitCode.PERMISSION)
+    command(old, "backup", "save", location, "--resume", *key)
+    with running(tmp_path / "new", nodes=1, shards=1) as new, client(new) as rc, client(new, "copy") as copy:
+        one_namespace = ("--namespace", "default", "--into", "copy")
+        part.write_bytes((whole := part.read_bytes())[:-1])
+        for scope in ((), one_namespace):
+            command(new, "backup", "restore", location, *scope, code=ExitCode.PERMISSION)
+            command(new, "backup", "restore", location, "plain", *scope, *key, code=ExitCode.PERMISSION)
+            assert part.name in command(new, "backup", "restore", location, *scope, *key, code=ExitCode.FAILURE)
+        assert [] == list(rc.scan())
+        assert "copy" not in command(new, "namespace", "list")
+        part.write_bytes(whole)
+        for scope, reader in (((), rc), (one_namespace, copy)):
+            command(new, "backup", "restore", location, *scope, *key)
+            assert KEYS.items() <= {entry.key: entry.value for entry in reader.scan()}.items()
+
+
+@pytest.mark.slow
+def test_every_kind_of_save_encrypts(old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The environment variable is enough for a named, an unnamed and a scheduled backup."""
+    command(None, "backup", "keygen", tmp_path / "key")
+    monkeypatch.setenv("RAFTCACHE_BACKUP_KEY_FILE", str(tmp_path / "key"))
+    monkeypatch.setattr("raftcache.cli.backup.schedule.sleep", Mock(side_effect=KeyboardInterrupt))
+    for verb, *words in (("save", "named"), ("save", "--keep", "1"), ("schedule", "--every", "365d")):
+        command(old, "backup", verb, tmp_path / "b", *words, "--rate", "0")
+    command(old, "backup", "expect", "never")
+    assert 3 == command(None, "backup", "list", tmp_path / "b", "--no-key").count("needs-key")
 
 
 @pytest.mark.slow

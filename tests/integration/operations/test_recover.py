@@ -91,6 +91,17 @@ def test_one_survivor_gives_all_that_it_has_and_promises_no_more(disks: list[Pat
     assert before == {path: path.stat().st_mtime_ns for disk in disks for path in disk.rglob("*")}
 
 
+def test_recovered_backup_is_encrypted_with_a_key_file(disks: list[Path], tmp_path: Path) -> None:
+    """It is verified only with that key."""
+    key, location = str(tmp_path / "key"), str(tmp_path / "backup")
+    CliRunner().invoke(main, ["backup", "keygen", key])
+    assert "--key-file" in run(*disks, "--to", location, "--yes", "--key-file", key).stdout
+    codes = [
+        CliRunner().invoke(main, ["backup", "verify", location, *more]).exit_code for more in ([], ["--key-file", key])
+    ]
+    assert [ExitCode.PERMISSION, ExitCode.OK] == codes
+
+
 def test_majority_proves_that_nothing_is_missing(disks: list[Path]) -> None:
     """Recovery combines one node's state with the other's log, and two copies of one node do not count as a majority."""
     assert (VALUES, "") == recovered(disks[2], disks[0])

@@ -1,0 +1,111 @@
+"""The options that name the key file of encrypted backups, and `raftcache backup keygen`, which writes such a file."""
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.output import JSON, format_timestamp, note, output_option, show
+from raftcache.clock import SystemClock
+
+if TYPE_CHECKING:
+    from raftcache.storage.backup.archive import BackupArchive
+    from raftcache.storage.backup.keys import BackupKeyFile
+    from raftcache.storage.backup.manifest import BackupManifest
+
+KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
+KEY_MISMATCH_HINT = (
+    f"--key-file or {KEY_FILE_VARIABLE} names the key file, and `raftcache backup list` shows each backup's key\n"
+    "--no-key reads a plain backup: use it only for one that you know was saved without a key"
+)
+
+
+def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds `--key-file` and `--no-key` to a command, which gets them as `key_file`: a `BackupKeyFile`, or None."""
+
+    @click.option(
+        "--key-file",
+        type=click.Path(dir_okay=False),
+        envvar=KEY_FILE_VARIABLE,
+        help=f"Encrypt with the first key in this file, and read only backups of its keys.  [env: {KEY_FILE_VARIABLE}]",
+    )
+    @click.option("--no-key", is_flag=True, help="Ignore that variable, and work with plain backups.")
+    @functools.wraps(function)
+    def run(*args: Any, key_file: str | None, no_key: bool, **options: Any) -> Any:
+        from raftcache.storage.backup.keys import BackupKeyFile
+
+        if no_key and click.get_current_context().get_parameter_source("key_file") is ParameterSource.COMMANDLINE:
+            raise click.UsageError("Give either --key-file or --no-key.")
+        if no_key or key_file is None:
+            return function(*args, key_file=None, **options)
+        # An error about a missing file would print the secret.
+        if not key_file or "AGE-SECRET-KEY-" in key_file:
+            raise click.UsageError(f"--key-file and {KEY_FILE_VARIABLE} take the path of a file that holds the key.")
+        return function(*args, key_file=BackupKeyFile(Path(key_file)), **options)
+
+    return run
+
+
+def read_candidates(
+    location: str, key_file: "BackupKeyFile | None", fits: Callable[["BackupManifest"], bool]
+) -> dict["BackupArchive", "BackupManifest"]:
+    """Returns the backups in `location` whose manifest `fits`, for a caller that takes the newest of them.
+
+    With a key file, plain backups and those of other keys are passed over if they claim to be older than that one. A
+    false claim achieves no more than deleting the backup would. Without a key file, an encrypted backup is never passed
+    over: the user may have forgotten the key, and would get a plain backup that anybody may have written.
+
+    Raises: `BackupKeyMismatch` for a backup that is not passed over, and the errors of `BackupArchive.manifest`.
+    """
+    from raftcache.storage.backup.archive import BackupArchive, BackupKeyMismatch
+
+    found, mismatches = {}, []
+    for archive in BackupArchive.all_in(location, key_file):
+        try:
+            if fits(manifest := archive.manifest()):
+                found[archive] = manifest
+        except BackupKeyMismatch as error:
+            mismatches.append(error)
+    for mismatch in sorted(mismatches, key=lambda each: each.started_ms, reverse=True):
+        if key_file is None or all(each.started_ms <= mismatch.started_ms for each in found.values()):
+            raise mismatch
+        note(f"{mismatch}; it claims to be older, and is passed over")
+    return found
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--rotate", is_flag=True, help="Add the key to an existing FILE, whose old keys still read old backups.")
+@output_option
+def keygen(file: Path, rotate: bool, output: str) -> None:
+    """Make a key that encrypts and authenticates backups.
+
+    Give FILE to the other backup commands with --key-file. Keep a copy apart from the cluster and its backups: nobody can
+    restore them without it. FILE is an identity file of the program age. With - as FILE, the key goes to standard output.
+
+    \b
+    raftcache backup keygen backup.key
+    raftcache backup keygen backup.key --rotate
+    """
+    from raftcache.storage.backup.keys import generate_key, new_key
+
+    now = format_timestamp(SystemClock().wall_ms(), "seconds")
+    if str(file) == "-":
+        if rotate or output == JSON:
+            raise click.UsageError("--rotate and -o json need a FILE other than -.")
+        click.echo(new_key(now)[1], nl=False)
+        return
+    try:
+        new, *older = generate_key(file, rotate=rotate, created=now)
+    except FileExistsError as error:
+        hint = "--rotate adds a new key to it, and keeps the old ones"
+        raise CliError(f"{file} exists, and is never overwritten", code=ExitCode.PRECONDITION, hint=hint) from error
+    except OSError as error:
+        raise CliError(f"{file} cannot be written: {error.strerror}") from error
+    text = f"wrote the key {new} to {file}" + (f"; it keeps {', '.join(older)} for older backups" if older else "")
+    show(output, "backup-key", {"key_id": new, "older_key_ids": older}, text)
+    note("keep a copy of this file apart from the cluster and its backups: nobody can restore them without it")
