@@ -118,6 +118,7 @@ services:
       backup schedule ${BACKUP_LOCATION:-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} --keep ${BACKUP_KEEP:-7}
     environment:
       - RAFTCACHE_ENDPOINTS=n1:7400,n2:7400,n3:7400
+      - RAFTCACHE_BACKUP_KEY_FILE=${BACKUP_KEY_FILE:+/run/backup.key}
       - AWS_ACCESS_KEY_ID
       - AWS_SECRET_ACCESS_KEY
       - AWS_SESSION_TOKEN
@@ -125,6 +126,7 @@ services:
       - AWS_ENDPOINT_URL
     volumes:
       - backups:/var/backups/raftcache
+      - {type: bind, source: "${BACKUP_KEY_FILE:-/dev/null}", target: /run/backup.key, read_only: true}
 
   prometheus:
     profiles: [monitoring]

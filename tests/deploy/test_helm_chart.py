@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from deploy.monitoring.alerts import ALERTS
+from raftcache.cli.backup.keys import KEY_FILE_VARIABLE
 from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
 from raftcache.config.load import load
@@ -31,6 +32,7 @@ EVERYTHING = yaml.safe_load("""
       serviceAccountName: backups
       restore: {enabled: true, name: "1"}
       s3: {caSecret: store}
+      encryption: {existingSecret: keys}
       podAnnotations: {a: b}
       extraEnv: [{name: A, value: b}]
     jobs: {podAnnotations: {a: b}}
@@ -249,6 +251,23 @@ def test_backup_and_restore_trust_the_authority_of_the_store() -> None:
         variables = {each["name"]: each["value"] for each in container["env"]}
         (folder,) = [each["mountPath"] for each in container["volumeMounts"] if each["name"] == volume["name"]]
         assert (f"{folder}/ca.crt", "b") == (variables["AWS_CA_BUNDLE"], variables["A"])
+
+
+@pytest.mark.deploy
+def test_only_backup_and_restore_get_the_backup_key() -> None:
+    """They see a rotated Secret, and a restore ignores the key only on request."""
+    objects = render(EVERYTHING)
+    (pod,) = pod_templates(objects, "Deployment")
+    (volume,) = [each for each in pod["spec"]["volumes"] if each.get("secret", {}).get("secretName") == "keys"]
+    for container in pod["spec"]["initContainers"] + pod["spec"]["containers"]:
+        (path,) = [Path(each["value"]) for each in container["env"] if each["name"] == KEY_FILE_VARIABLE]
+        assert {"name": volume["name"], "mountPath": str(path.parent)} in container["volumeMounts"]
+        assert [{"key": "backup.key", "path": path.name}] == volume["secret"]["items"]
+        assert "--no-key" not in container["args"]
+    assert "backup.key" not in str(pod_templates(objects, "StatefulSet", "Job"))
+    backup = EVERYTHING["backup"] | {"restore": {"enabled": True, "noKey": True}}
+    (pod,) = pod_templates(render({"backup": backup}), "Deployment")
+    assert [True, False] == ["--no-key" in pod["spec"][kind][0]["args"] for kind in ("initContainers", "containers")]
 
 
 @pytest.mark.deploy

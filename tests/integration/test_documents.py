@@ -47,6 +47,7 @@ PAGES = (
     pytest.param("docs/operating/disk-full.md", marks=pytest.mark.long),
     pytest.param("docs/operating/slow-disk.md", marks=pytest.mark.long),
     pytest.param("docs/operating/backup.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/encryption.md", marks=pytest.mark.long),
 )
 PROGRAMS = {"docs/using/coming-from-etcd.md": ["jq"], "docs/using/redis/migrating.md": ["redis-server", "redis-cli"]}
 """The other programs that a page needs. Its test is skipped without them."""

@@ -104,6 +104,10 @@ backup:
   keep: 7
   # The uncompressed bytes that are saved per second, as in 50MiB, or 0 for no limit. The default is 6MiB for each node.
   rate: ""
+  encryption:
+    # A Secret whose key `backup.key` is a file from `raftcache backup keygen`. Without it, backups are not encrypted.
+    # The chart makes no such key, because it would be lost together with the cluster.
+    existingSecret: ""
   s3:
     # As in s3://bucket/folder. Without it, backups go to a volume.
     url: ""
@@ -125,6 +129,8 @@ backup:
     enabled: false
     # The default is the newest backup.
     name: ""
+    # Whether to restore a plain backup although `encryption` is set. Nothing then proves who wrote it.
+    noKey: false
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}

@@ -56,7 +56,9 @@ class ComposeDeployment:
         with (self._sandbox.directory / "deploy" / ".env").open("a") as file:
             file.write(fill_in(settings, start_s3(self._sandbox, "bucket")))
         self._run(apply)
-        self._sandbox.wait_for("docker exec raftcache-backup-1 raftcache backup verify s3://bucket/cache")
+        self._sandbox.wait_for(
+            "docker exec raftcache-backup-1 raftcache backup verify s3://bucket/cache | grep 'with the key'"
+        )
 
     def restore(self) -> None:
         self._run(*blocks("Restore"))

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -46,14 +47,15 @@ class HelmRelease:
 
     def __init__(self, sandbox: Sandbox) -> None:
         self.sandbox = sandbox
-        self.values: dict[str, Any] = yaml.safe_load(guide("Install")[1] + guide("On one machine")[0])
+        sandbox.run(re.sub(r"docker run --rm \S+", "raftcache", guide("Install")[1]))
+        self.values: dict[str, Any] = yaml.safe_load(guide("Install")[2] + guide("On one machine")[0])
         self.values["clusterSettings"] = {"balance.after": "5s", "split.retention": "1m", "heal": True}
 
     def apply(self, **changes: Any) -> None:
         """Changes top-level values, and installs or upgrades the release."""
         self.values |= changes
         (self.sandbox.directory / "values.yaml").write_text(yaml.safe_dump(self.values))
-        self.sandbox.run(guide("Install")[2])
+        self.sandbox.run(guide("Install")[3])
 
     def objects(self, kind: str, components: str) -> dict[str, Any]:
         """Returns the Kubernetes objects of one kind that belong to these components, by name."""
@@ -95,7 +97,7 @@ class HelmRelease:
         assert pods < self.pod_ids()
 
     def back_up(self) -> None:
-        self.sandbox.run(guide("Back up")[0])
+        assert "encrypted with the key" in self.sandbox.run(guide("Back up")[0])
 
     def restore(self) -> None:
         self.sandbox.run(*guide("Restore the whole cluster"))

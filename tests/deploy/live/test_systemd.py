@@ -54,9 +54,9 @@ class SystemdDeployment:
         self._sandbox.environment |= store
         create_token, start_service = blocks("Back up")
         self._sandbox.run(create_token)
-        self._hosts.copy("h1", "nightly.token", DEPLOY / "raftcache-backup.service")
+        self._hosts.copy("h1", "backup.key", "nightly.token", DEPLOY / "raftcache-backup.service")
         self._hosts.run("h1", fill_in(start_service, store))
-        self._sandbox.wait_for("raftcache backup verify s3://bucket/cache")
+        self._sandbox.wait_for("raftcache backup verify s3://bucket/cache --key-file backup.key")
 
     def restore(self) -> None:
         self._sandbox.run(*blocks("Restore"))

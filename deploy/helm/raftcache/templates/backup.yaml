@@ -2,9 +2,13 @@
 {{- define "raftcache.backupContainer" -}}
 {{- $ := first . -}}
 {{- $s3 := $.Values.backup.s3 -}}
+{{- $encrypts := ($.Values.backup.encryption).existingSecret -}}
 {{ include "raftcache.container" $ }}
 env:
   {{- include "raftcache.clientEnv" . | nindent 2 }}
+  {{- if $encrypts }}
+  - {name: RAFTCACHE_BACKUP_KEY_FILE, value: /run/backup-key/backup.key}
+  {{- end }}
   {{- with $s3.endpoint }}
   - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
   {{- end }}
@@ -25,6 +29,9 @@ resources: {{- toYaml $.Values.backup.resources | nindent 2 }}
 volumeMounts:
   - {name: user-{{ last . }}, mountPath: /run/raftcache}
   - {name: tmp, mountPath: /tmp}
+  {{- if $encrypts }}
+  - {name: backup-key, mountPath: /run/backup-key}
+  {{- end }}
   {{- if $s3.caSecret }}
   - {name: s3-ca, mountPath: /run/s3}
   {{- end }}
@@ -69,6 +76,9 @@ spec:
           command: [python, /run/raftcache/reconcile.py, restore]
           args:
             - {{ $location }}
+            {{- if $backup.restore.noKey }}
+            - --no-key
+            {{- end }}
             {{- with $backup.restore.name }}
             - {{ quote . }}
             {{- end }}
@@ -98,6 +108,13 @@ spec:
           {{- include "raftcache.clientVolume" (list $ "-reconcile" (list .)) | nindent 10 }}
         {{- end }}
         - {name: tmp, emptyDir: {}}
+        {{- with ($backup.encryption).existingSecret }}
+        - name: backup-key
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 0440
+            items: [{key: backup.key, path: backup.key}]
+        {{- end }}
         {{- with $backup.s3.caSecret }}
         - name: s3-ca
           secret:
