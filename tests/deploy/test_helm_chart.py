@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from deploy.monitoring.alerts import ALERTS
+from raftcache.auth.roles import BUILTIN_ROLES
 from raftcache.cli.backup.keys import KEY_FILE_VARIABLE
 from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
@@ -35,6 +36,9 @@ EVERYTHING = yaml.safe_load("""
       encryption: {existingSecret: keys}
       podAnnotations: {a: b}
       extraEnv: [{name: A, value: b}]
+    users: {web: {roles: [readonly, shop, by-hand]}}
+    roles: {shop: {}}
+    existingRoles: [by-hand]
     jobs: {podAnnotations: {a: b}}
     metrics:
       serviceMonitor: {enabled: true, labels: {release: prometheus}}
@@ -196,6 +200,9 @@ def test_nothing_is_random_with_existing_secrets() -> None:
         ({"clusterSettings": {"split.size": 4}}, "split.size"),
         ({"backup": {"restore": {"enabled": True}}}, "needs backup.enabled"),
         ({"users": {"helm": {"roles": ["monitor"]}}}, "needs the role admin"),
+        ({"users": {"web": {"roles": ["readwirte"]}}}, f"readwirte.* from {', '.join(sorted(BUILTIN_ROLES))}, or"),
+        ({"users": {"web": {"roles": ["shpo"], "existingSecret": "a"}}, "roles": {"shop": {}}}, "shpo.*shop"),
+        ({"roles": {"readonly": {}}}, "built in"),
         ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "only one"),
     ],
 )

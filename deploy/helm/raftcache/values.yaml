@@ -55,6 +55,8 @@ users:
 #     channels: [{access: [read, write], prefix: "shop:"}]
 #     privileges: [scripts]
 roles: {}
+# The names of further roles that `users` may have, which you manage with `raftcache auth role`.
+existingRoles: []
 # The namespaces of keys. Redis database N is redis-N. `kind` (pinned or sharded) applies only to a new namespace.
 # A namespace or limit that is removed from here stays; `none` lifts a limit. `evict` needs no limit: it also applies
 # when the volumes or the memory run short. Turning it on for stored keys needs confirmLoss.

@@ -1,4 +1,17 @@
+{{- $builtIn := list "admin" "backup" "monitor" "operator" "readonly" "readwrite" }}
+{{- $defined := .Values.roles | default dict | keys | sortAlpha }}
+{{- range $defined }}
+{{- if has . $builtIn }}
+{{- fail (printf "roles.%s is built in, and cannot be changed. Give your role another name." .) }}
+{{- end }}
+{{- end }}
+{{- $known := concat $builtIn $defined (.Values.existingRoles | default list) }}
 {{- range $name, $user := include "raftcache.users" . | fromJson }}
+{{- range $user.roles }}
+{{- if not (has . $known) }}
+{{- fail (printf "users.%s has the unknown role %q. Choose from %s, or add it to roles or existingRoles." $name . (join ", " $known)) }}
+{{- end }}
+{{- end }}
 {{- if not $user.existingSecret }}
 {{- $old := lookup "v1" "Secret" $.Release.Namespace (include "raftcache.userSecret" (list $ $name)) }}
 ---
