@@ -18,6 +18,7 @@ from raftcache.cli.help.topics import find_topics
 from raftcache.cli.server.serve import FLAGS
 from raftcache.config.load import load
 from raftcache.config.ports import tls_of
+from raftcache.config.processes import node_addresses
 from raftcache.config.settings import Config
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
@@ -39,6 +40,7 @@ EVERYTHING = yaml.safe_load("""
     users: {web: {roles: [readonly, shop, by-hand]}}
     roles: {shop: {}}
     existingRoles: [by-hand]
+    networkPolicy: {enabled: true, monitoring: [{namespaceSelector: {}}], extraIngress: [{ports: [{port: 4143}]}]}
     jobs: {podAnnotations: {a: b}}
     metrics:
       serviceMonitor: {enabled: true, labels: {release: prometheus}}
@@ -170,6 +172,48 @@ def test_pods_are_secure_by_default_and_stop_in_order() -> None:
 
 
 @pytest.mark.deploy
+@pytest.mark.parametrize("values", [{}, {"processes": 3}, {"processes": 2, "settings": {"listen": {"port_step": 100}}}])
+def test_the_network_policy_opens_each_port_to_its_users(values: dict[str, Any]) -> None:
+    """The ports are those on which the pod's nodes listen, by their own settings."""
+    sources = {name: [{"podSelector": {"matchLabels": {"app": name}}}] for name in ("clients", "monitoring")}
+    objects = render(values | {"backup": {"enabled": True}, "networkPolicy": {"enabled": True} | sources})
+    (policy,), (servers,), host = (
+        of_kind(objects, "NetworkPolicy"),
+        of_kind(objects, "StatefulSet"),
+        node_config(objects),
+    )
+    listens = [host.listen, *(node_addresses(host.listen, number + 1) for number in range(values.get("processes", 0)))]
+
+    def ports(*names: str) -> set[int]:
+        addresses = [getattr(listen, name) for listen in listens for name in names]
+        return {int(address.rpartition(":")[2]) for address in addresses if address}
+
+    def reached_by(labels: dict[str, str]) -> set[int]:
+        return {
+            port
+            for rule in policy["spec"]["ingress"]
+            if any(each["podSelector"]["matchLabels"].items() <= labels.items() for each in rule["from"])
+            for port in all_ports
+            if "ports" not in rule or {"port": port} in rule["ports"]
+        }
+
+    all_ports = ports("client", "redis", "redis_sentinel", "peer", "admin")
+    assert servers["spec"]["selector"] == policy["spec"]["podSelector"]
+    assert all_ports == reached_by(servers["spec"]["template"]["metadata"]["labels"])
+    assert ports("client", "redis", "redis_sentinel") == reached_by({"app": "clients"})
+    assert (ports("admin"), set()) == (reached_by({"app": "monitoring"}), reached_by({"app": "other"}))
+    for pod in pod_templates(objects, "Job", "Deployment"):
+        assert ports("client") == reached_by(pod["metadata"]["labels"])
+
+
+@pytest.mark.deploy
+def test_an_empty_list_of_clients_admits_nobody() -> None:
+    """Kubernetes reads a rule without sources as one for everybody."""
+    (policy,) = of_kind(render({"networkPolicy": {"enabled": True, "clients": []}}), "NetworkPolicy")
+    assert [1, 1] == [len(rule["from"]) for rule in policy["spec"]["ingress"]]
+
+
+@pytest.mark.deploy
 def test_tls_settings_for_clients_leave_peers_and_probes_alone() -> None:
     """The clients' authority cannot certify a node, and the kubelet needs no certificate."""
     tls = node_config(render({"settings": {"tls": {"ca": "/clients.crt", "client_auth": "required"}}})).tls
@@ -203,6 +247,8 @@ def test_nothing_is_random_with_existing_secrets() -> None:
         ({"users": {"web": {"roles": ["readwirte"]}}}, f"readwirte.* from {', '.join(sorted(BUILTIN_ROLES))}, or"),
         ({"users": {"web": {"roles": ["shpo"], "existingSecret": "a"}}, "roles": {"shop": {}}}, "shpo.*shop"),
         ({"roles": {"readonly": {}}}, "built in"),
+        ({"networkPolicy": {"clients": [{"podSelector": {"app": "web"}}]}}, "matchLabels"),
+        ({"networkPolicy": {"enabled": True}, "metrics": EVERYTHING["metrics"]}, "networkPolicy.monitoring"),
         ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "only one"),
     ],
 )

@@ -85,6 +85,18 @@ redis:
     enabled: true
     port: 26379
 
+# Limits who may connect to the nodes, if your network plugin enforces NetworkPolicies. Only nodes reach the peer port.
+# `clients` and `monitoring` are lists of podSelector, namespaceSelector and ipBlock, as in a policy's `from`.
+networkPolicy:
+  enabled: false
+  # Who reaches the gRPC, Redis and Sentinel ports. The default is every pod of the release's namespace.
+  clients:
+    - podSelector: {}
+  # Who reaches the admin port, with the metrics and the console. Probes and `kubectl port-forward` need no entry.
+  monitoring: []
+  # Further ingress rules, such as for a service mesh or for a port that `settings` opens.
+  extraIngress: []
+
 # These objects need the Prometheus Operator. `labels` are those by which your Prometheus selects them.
 metrics:
   serviceMonitor:
