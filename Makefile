@@ -133,8 +133,8 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 	.venv-site/bin/python -m docs.website
 	$(if $(SERVE),.venv-site/bin/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
-# The generator has an environment of its own, so that building the site does not need `make setup`.
-.venv-site/.installed: requirements/site.txt
+# The site's generator and the audit tools have environments of their own, so that they do not need `make setup`.
+.venv-site/.installed .venv-audit/.installed: .venv-%/.installed: requirements/%.txt
 	@scripts/create_venv.sh $(@D)
 	@$(call pip,$(@D)) install --no-compile --require-hashes -r $<
 	@touch $@
@@ -360,7 +360,15 @@ wheels: ## Build and test a wheel for each supported Python of this machine.
 dist: .venv-release/.installed ## Build the sdist, and the pure wheel from it, into dist/.
 	.venv-release/bin/python -m build --no-isolation
 
-test-release: dist native lint-workflows ## Check that the wheels install without a compiler, and serve.
+sbom: .venv-audit/.installed ## List a node's locked dependencies as a CycloneDX SBOM in dist/.
+	@scripts/write_sbom.sh .venv-audit/bin
+
+# make audit AUDIT_ARGS="--ignore-vuln ID"      passes arguments to pip-audit
+audit: .venv-audit/.installed ## Look for known vulnerabilities in the dependencies of a node and of the Node.js client.
+	.venv-audit/bin/pip-audit --strict --disable-pip --require-hashes --requirement requirements/server.txt $(AUDIT_ARGS)
+	cd clients/nodejs && npm audit --package-lock-only --omit=dev
+
+test-release: dist sbom native lint-workflows ## Check that the wheels install without a compiler, and serve.
 	$(BIN)/python -m pytest -q tests/deploy/test_release.py $(PYTEST_ARGS)
 
 lint-workflows: ## Check the GitHub workflows with actionlint.

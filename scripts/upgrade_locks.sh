@@ -23,7 +23,7 @@ compile --extra server --extra otlp --extra redis --extra s3 pyproject.toml \
 # `make test-long` installs these two groups into one environment.
 compile --group plots -c requirements/dev.txt -c requirements/s3.txt -o requirements/plots.txt
 compile --group fastapi pyproject.toml -o requirements/fastapi.txt
-for group in fuzz proto site; do
+for group in audit fuzz proto site; do
     compile --group "$group" -o "requirements/$group.txt"
 done
 compile --group release -c requirements/dev.txt -o requirements/release.txt

@@ -17,6 +17,9 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  audit:
+    uses: ./.github/workflows/audit.yml
+
   source:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -29,7 +32,7 @@ jobs:
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
           python-version: "3.12"
-      - run: make dist
+      - run: make dist sbom
       - name: Read the version
         id: version
         run: |
@@ -118,7 +121,7 @@ jobs:
           if-no-files-found: error
 
   collect:
-    needs: [ci, source, wheel, image]
+    needs: [ci, audit, source, wheel, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:

@@ -3,8 +3,10 @@
 `make test-release` installs the tools and builds the files that the tests marked `long` need. They download packages.
 """
 
+import json
 import os
 import platform
+import re
 import subprocess
 import sys
 import sysconfig
@@ -65,6 +67,15 @@ def test_release_workflow_builds_for_every_supported_python() -> None:
 def test_smoke_test_passes_on_this_build() -> None:
     """A change that breaks it shows now, and not at the next release. It is read from standard input, as in the image."""
     subprocess.run([sys.executable, "-", BUILD], input=(TOP / "deploy" / "smoke_test.py").read_bytes(), check=True)
+
+
+@pytest.mark.long
+def test_sbom_has_the_release_and_every_locked_dependency() -> None:
+    """Scanners find a package by its package URL."""
+    sbom = json.loads((TOP / "dist" / f"raftcache-{VERSION}.cdx.json").read_text())
+    locked = re.findall(r"(?m)^(\S+)==(\S+)", (TOP / "requirements" / "server.txt").read_text())
+    assert ["raftcache", VERSION] == [sbom["metadata"]["component"][field] for field in ("name", "version")]
+    assert {f"pkg:pypi/{name}@{version}" for name, version in locked} == {each["purl"] for each in sbom["components"]}
 
 
 @pytest.mark.long
