@@ -401,13 +401,18 @@ def test_one_reachable_node_relays_for_the_others(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_path: Path, encrypted: bool) -> None:
     """A backup is saved to and restored from an S3 server, using the documented variables and separate processes."""
     moto = pytest.importorskip("moto.server", reason="`make test-long` installs it")
     server = moto.ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
     url = "http://{}:{}".format(*server.get_host_and_port())
     variables = {"AWS_ENDPOINT_URL": url, "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
+    urlopen(Request(f"{url}/moto-api/reset", method="POST")).close()
+    if encrypted:
+        command(None, "backup", "keygen", tmp_path / "key")
+        variables["RAFTCACHE_BACKUP_KEY_FILE"] = str(tmp_path / "key")
 
     def backup(action: str, cluster: Cluster, *options: str) -> subprocess.CompletedProcess[str]:
         words = [sys.executable, "-m", "raftcache.cli", "backup", action, "s3://bucket/cache", *options]
@@ -420,6 +425,7 @@ def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_pat
         assert "saved s3://bucket/cache/" in backup("save", old).stdout
         assert "deleted s3://bucket/cache/" in backup("save", old, "--keep=1").stderr
         assert 1 == backup("list", old).stdout.count("complete")
+        assert encrypted == ("needs-key" in backup("list", old, "--no-key").stdout)
         with running(tmp_path, nodes=1, shards=1) as new, client(new) as rc:
             assert "restored" in backup("restore", new).stdout
             assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}
