@@ -21,6 +21,7 @@ from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, PickKeyResult, Scan, ScanResult
+from raftcache.statemachine.operations.ranges.scan import read_barrier
 
 T = TypeVar("T")
 
@@ -256,7 +257,7 @@ def follow_split(
 
     # The node keeps a read that goes by its slot until it knows the open shard that owns the slot.
     slot = Slot(owned_slots(gateway, shard)[0])
-    gateway.node.submit([Request(None, Scan(b"", limit=1, count_only=True), slot, deadline_ns)], CallbackSink(on_reply))
+    gateway.node.submit([Request(None, read_barrier(), slot, deadline_ns)], CallbackSink(on_reply))
 
 
 def merge_in_order(items: dict[bytes, T], next_keys: list[bytes], limit: int) -> tuple[list[T], bytes]:

@@ -32,7 +32,6 @@ from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import (
-    DEFAULT_NAMESPACE,
     Failure,
     KeyOperation,
     LeaseScope,
@@ -40,7 +39,6 @@ from raftcache.statemachine.operations import (
     Requester,
     SessionStamp,
 )
-from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.telemetry.metrics import Metrics
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
@@ -222,11 +220,11 @@ class Gateway:
             return
         if isinstance(operation, KeyOperation) and not operation.has_conditions():
             # Most requests are of this kind, and `accesses` would cost more than the check.
-            name, reads, writes = self.namespace_name(operation.namespace), operation.reads(), operation.writes()
+            name, reads, writes = self.routes.namespace_name(operation.namespace), operation.reads(), operation.writes()
             authorizer.require_key(login, method, name, operation.key, reads=reads, writes=writes)
             return
         for access in operation.accesses():
-            name = self.namespace_name(access.namespace)
+            name = self.routes.namespace_name(access.namespace)
             authorizer.require_range(
                 login, method, name, access.lo, access.hi, reads=access.reads, writes=access.writes
             )
@@ -238,7 +236,7 @@ class Gateway:
         Raises: `Unauthenticated`, `PermissionDenied`, `NamespaceNotFound`, `Unavailable`.
         """
         if not name:
-            return DEFAULT_NAMESPACE
+            return self.routes.namespace(name)
         authorizer, login = self.authorizer, peer.login
         permissions = authorizer.permissions(login, method)
         if not permissions.all_keys:
@@ -246,17 +244,13 @@ class Gateway:
                 raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
         return self.routes.namespace(name)
 
-    def namespace_name(self, number: int) -> str:
-        """Returns the name by which grants refer to the namespace with this number, or "" if it no longer exists."""
-        return DEFAULT_NAME if number == DEFAULT_NAMESPACE else self.routes.namespace_name(number)
-
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:
         """Returns the key prefixes that `peer` may read in the whole namespace. The caller uses them to filter the
         range `[lo, hi)`. A `hi` of None means no upper bound.
 
         Raises: `PermissionDenied` if `peer` may read no key of the range; `Unauthenticated`; `Unavailable`.
         """
-        authorizer, name = self.authorizer, self.namespace_name(namespace)
+        authorizer, name = self.authorizer, self.routes.namespace_name(namespace)
         readable = authorizer.permissions(peer.login, method).in_namespace(name).readable
         if not readable.everything and not readable.intersect(lo, hi):
             raise authorizer.deny(peer.login, method, f"read any of these keys in namespace {name!r}")

@@ -129,10 +129,10 @@ class CheckedLeaseRequest:
 
     def _may(self, namespace: int, key: bytes, *, reads: bool, writes: bool) -> bool:
         permissions = self._gateway.authorizer.permissions(self._peer.login, self._method)
-        allowed = permissions.in_namespace(self._gateway.namespace_name(namespace))
+        allowed = permissions.in_namespace(self._gateway.routes.namespace_name(namespace))
         return (not reads or allowed.readable.contains(key)) and (not writes or allowed.writable.contains(key))
 
     def _require(self, namespace: int, key: bytes, *, reads: bool) -> None:
         """Raises `PermissionDenied` unless the user may write `key` in `namespace`, and read it if `reads`."""
-        name = self._gateway.namespace_name(namespace)
+        name = self._gateway.routes.namespace_name(namespace)
         self._gateway.authorizer.require_key(self._peer.login, self._method, name, key, reads=reads, writes=True)

@@ -14,8 +14,8 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SlotRanges
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 
 SlotRange = tuple[int, int]
 """The half-open range of hash slots `[lo, hi)`."""
@@ -202,12 +202,10 @@ class MetadataRoutes:
         return None if node is None else LeaderHint(node.client_address, metadata.epoch)
 
     def namespace(self, name: str) -> int:
-        if not name:
-            return DEFAULT_NAMESPACE
         metadata = self._metadata()
-        if not metadata.epoch:
+        if name and not metadata.epoch:
             raise Unavailable("this node knows no namespaces: the cluster is not initialised, or it has not joined yet")
-        return metadata.namespaces.named(name).number
+        return metadata.namespaces.named(name or DEFAULT_NAME).number
 
     def namespace_name(self, number: int) -> str:
         listed = self._metadata().namespaces

@@ -20,7 +20,7 @@ from raftcache.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor
 from raftcache.statemachine.idempotency.records import IdempotencyToken
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.layout import SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import CEILINGS, all_fit
 from raftcache.statemachine.model.result_codec import encode_cached_result, encode_revisions
 from raftcache.statemachine.model.results import is_plain
@@ -216,7 +216,7 @@ class EntryApplier:
     def _store_results(self, tokens: list[IdempotencyToken], results: list[bytes], namespace: int) -> None:
         """Stores encoded results for retries, and records in their namespace until when those may come."""
         expiry_ms = self._keys.idempotency.store_results(tokens, results, self._keys.clock_ms)
-        if namespace != DEFAULT_NAMESPACE and (stats := self._keys.namespaces.stats.get(namespace)) is not None:
+        if (stats := self._keys.namespaces.stats.get(namespace)) is not None:
             stats.retryable_until_ms = max(stats.retryable_until_ms, expiry_ms)
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
@@ -431,7 +431,7 @@ class EntryApplier:
 
 
 def _namespace_of(operation: Operation) -> int:
-    """Returns the namespace that a client's write names."""
+    """Returns the namespace that a client's write names, or an internal one if it names none."""
     if isinstance(operation, (KeyOperation, Transaction)):
         return operation.namespace
-    return operation.key_namespace() if isinstance(operation, LeaseOperation) else DEFAULT_NAMESPACE
+    return operation.key_namespace() if isinstance(operation, LeaseOperation) else SYSTEM_NAMESPACE

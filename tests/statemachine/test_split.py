@@ -243,14 +243,14 @@ def test_a_held_lock_is_known_after_a_split_and_a_restart() -> None:
 
 
 def test_the_token_floor_holds_after_a_split_and_a_restart() -> None:
-    """Locks of the default namespace, which never moves, skip no revisions."""
+    """The first lock skips the revisions, also in the default namespace."""
     parent = LeasingShard()
     parent.allocate(limited())
     parent.machine.namespaces.adopt(replace(parent.machine.namespaces.allocation, token_floor=1_000))
     _, child = split(parent)
     child.machine.namespaces.store(records := MemoryRecords())
     child.machine.namespaces.load(records)
-    assert [1, 1_001, 1_002] == [child.one(Lock(HIGH, 60_000, namespace=each)).revision for each in (0, OURS, OURS)]
+    assert [1_001, 1_002, 1_003] == [child.one(Lock(HIGH, 60_000, namespace=each)).revision for each in (0, OURS, OURS)]
 
 
 def test_keys_of_a_dropped_namespace_stay_hidden() -> None:

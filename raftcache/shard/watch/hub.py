@@ -33,7 +33,8 @@ from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, Wat
 from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, SlotRanges, is_pinned, slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition, bad_position_error
-from raftcache.statemachine.operations import Scan, ScanResult
+from raftcache.statemachine.operations import ScanResult
+from raftcache.statemachine.operations.ranges.scan import read_barrier
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 CURSOR_BYTES: Final = 2_000
@@ -158,7 +159,7 @@ class WatchHub:
     def read_revision(self, shard: ShardId, done: Callable[[Reply], None]) -> None:
         """Reads the shard's revision linearizably, and calls `done` with a `ScanResult` that has it, or with an error."""
         deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
-        request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=shard)
+        request = Request(None, read_barrier(), SHARD_WIDE, deadline_ns, shard=shard)
         self._submit([request], CallbackSink(done))
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:

@@ -44,6 +44,7 @@ TABLE_IDEMPOTENCY = b"W"
 """It must stay the last table, because `WriteBack` treats all records from here on as segments."""
 
 DEFAULT_NAMESPACE: Final = 0
+"""The number of the default namespace in a new cluster. A restore in place gives that name another number."""
 SYSTEM_NAMESPACE: Final = 1
 """The namespace of the cluster metadata, which only nodes can access. It is the only namespace without slots."""
 FIRST_NAMED_NAMESPACE: Final = 16

@@ -51,10 +51,10 @@ class LeaseOperation(Operation):
         self.requester = requester  # type: ignore[misc] # the subclasses have the slot
 
     def key_namespace(self) -> int:
-        """Returns the namespace of the operation's key or lock, or the default namespace if it has neither. The
+        """Returns the namespace of the operation's key or lock, or that of the leases if it has neither. The
         operation runs only if that namespace exists.
         """
-        return DEFAULT_NAMESPACE
+        return LEASES
 
     def execute(self, table: KeyTable) -> Result:
         """Executes the operation. Raises: `LeaseExpired`; then nothing has changed."""

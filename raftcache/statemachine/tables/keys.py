@@ -539,7 +539,7 @@ class KeyTable:
                     created, writes = _unpack_old_head(old)
                     if unversioned is not None and key in unversioned:
                         writes -= 1
-                        if namespace and (stats := self.namespaces.stats.get(namespace)) is not None:
+                        if (stats := self.namespaces.stats.get(namespace)) is not None:
                             stats.changes -= 1
                     head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
                 if len(value) < LARGE_RECORD_BYTES:
@@ -761,7 +761,7 @@ class KeyTable:
                 policy.on_write(key)
         if self.is_filling:
             return
-        if namespace and kind is not ChangeKind.EXPIRED and (stats := self.namespaces.stats.get(namespace)) is not None:
+        if kind is not ChangeKind.EXPIRED and (stats := self.namespaces.stats.get(namespace)) is not None:
             stats.changes += 1
         if len(key) > PLAIN_KEY_BYTES_MAX:
             key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.

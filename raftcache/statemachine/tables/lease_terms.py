@@ -21,6 +21,8 @@ class LeaseTerms(Packed):
     """Whether the lease holds or waits for a lock."""
     value: bytes = b""
     """The value that observers of the lock see while this lease holds it."""
+    namespaces_epoch: U64 = 0
+    """The epoch of the shard's list of namespaces at the grant."""
 
 
 LEASE_TERMS: Final = VersionedFormat("the record of a lease", LeaseTerms, Corruption, version=1)

@@ -11,7 +11,8 @@ Rules of this file:
   in its id. A shard split must therefore carry the revision over, and a claim skips the revisions up to
   `QuotaAllocation.token_floor`, because the name of its namespace may have led to another shard before.
 - A lease belongs to the user to whom it was granted. For a request that may not use it, it does not exist.
-- A lock belongs to a namespace, and ends when that is dropped.
+- A lock ends when its namespace is dropped or renamed. Other leases of that namespace can no longer be renewed, so
+  that their holders learn that the keys are gone.
 - A fence is kept for each slot and lock, because tokens from different shards are not comparable.
 - Only `grant` and `expire` take revisions. All other functions change records at the revision of the calling command.
 """
@@ -58,13 +59,13 @@ assumes that the namespace has one.
 def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms, int] | None:
     """Returns the parameters of a live lease and its remaining time in milliseconds.
 
-    Returns None if the lease is gone, is not usable by `requester`, or claims a lock in a dropped namespace.
+    Returns None if the lease is gone, is not usable by `requester`, or claims a lock that has ended with its namespace.
     """
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
         return None
     terms = LEASE_TERMS.decode(entry.value)
-    if terms.is_claim and table.namespaces.is_dropped(terms.namespace):
+    if terms.is_claim and table.namespaces.has_lost_name(terms.namespace, terms.namespaces_epoch):
         return None
     return (terms, entry.ttl_ms) if requester.may_use_lease_of(terms.owner) else None
 
@@ -75,7 +76,7 @@ def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTe
     Raises: `LeaseExpired` if the lease is gone or not usable by `requester`, with one message for all cases.
     """
     found = find(table, lease, requester)
-    if found is None:
+    if found is None or table.namespaces.has_lost_name(found[0].namespace, found[0].namespaces_epoch):
         raise LeaseExpired(
             f"lease {lease} has expired, was revoked, or was never granted to this user; nothing was changed"
         )
@@ -87,7 +88,8 @@ def grant(table: KeyTable, terms: LeaseTerms) -> int:
 
     Granting advances the shard's revision, and the new revision becomes part of the id.
     """
-    if terms.is_claim and terms.namespace:
+    terms.namespaces_epoch = table.namespaces.allocation.epoch
+    if terms.is_claim:
         table.revision = Revision(max(table.revision, table.namespaces.allocation.token_floor))
     table.next_revision()
     lease = table.revision * SLOT_COUNT + slot_in(terms.namespace, terms.key)
@@ -108,7 +110,7 @@ def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
     `locked_until_ms` is extended to that expiry.
     """
     expiry_ms = table.clock_ms + terms.ttl_ms
-    if terms.is_claim and terms.namespace and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
+    if terms.is_claim and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
         stats.locked_until_ms = max(stats.locked_until_ms, expiry_ms)
     return Lifetime(expiry_ms)
 
@@ -155,7 +157,7 @@ def queue(table: KeyTable, lock: bytes) -> list[int]:
 
 
 def locked_for_ms(table: KeyTable, namespace: int) -> int:
-    """Returns an upper bound on how long the locks of a named namespace stay held without a renewal, or 0 if no lock is
+    """Returns an upper bound on how long the locks of a namespace stay held without a renewal, or 0 if no lock is
     held.
     """
     remaining_ms = table.namespaces.stats[namespace].locked_until_ms - table.clock_ms

@@ -11,7 +11,7 @@ Rules of this file:
 - Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
   refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
   to evict, the first rule applies.
-- The internal namespaces, between the default one and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
+- The internal namespaces, between `DEFAULT_NAMESPACE` and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
 """
 
 from copy import copy
@@ -21,7 +21,7 @@ from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
 from raftcache.statemachine.model.collection_records import PAGES
-from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
 from raftcache.statemachine.model.slots import is_pinned, serial_of
@@ -171,7 +171,12 @@ class NamespaceTable:
 
     def is_dropped(self, number: int) -> bool:
         """Returns whether the namespace once existed and has been dropped."""
-        return FIRST_NAMED_NAMESPACE <= serial_of(number) < self.allocation.next_number and number not in self.shares
+        was_listed = not _is_internal(number) and serial_of(number) < self.allocation.next_number
+        return was_listed and number not in self.shares
+
+    def has_lost_name(self, number: int, epoch: int) -> bool:
+        """Returns whether the namespace has been dropped or renamed since the list of `epoch`."""
+        return self.refusal(number, epoch) is _OUTDATED
 
     def dropped_with_keys(self) -> list[int]:
         """Returns the numbers of the dropped namespaces that still have stored keys."""
@@ -181,7 +186,7 @@ class NamespaceTable:
 
     def refusal(self, number: int, epoch: int = ANY_EPOCH) -> Failure | None:
         """Returns why a request that states `epoch` cannot use the namespace `number`, or None if it can."""
-        if number < FIRST_NAMED_NAMESPACE:
+        if _is_internal(number):
             return None
         since = self._usable_since.get(number)
         if since is not None and epoch >= since:
@@ -255,3 +260,7 @@ class NamespaceTable:
             stored = ShardNamespaces.load(records)
             self.shares, self.stats = {}, stored.stats
             self.adopt(stored.allocation)
+
+
+def _is_internal(number: int) -> bool:
+    return DEFAULT_NAMESPACE < number < FIRST_NAMED_NAMESPACE

@@ -90,10 +90,10 @@ class QuotaAllocation:
     `shares`, its namespace was dropped.
     """
     shares: tuple[QuotaShare, ...]
-    """The shard's quota share of each namespace, starting with the default namespace."""
+    """The shard's quota share of each namespace."""
     token_floor: U64 = 0
-    """An upper bound on the fencing tokens that locks had before their namespace was dropped or renamed. Outside the
-    default namespace, new tokens must lie above it. See `NamespaceList.token_floor`.
+    """An upper bound on the fencing tokens that locks had before their namespace was dropped or renamed. New
+    tokens must lie above it. See `NamespaceList.token_floor`.
     """
 
 
@@ -112,13 +112,11 @@ class NamespaceStats(Packed):
     creations: U64 = 0
     """The total number of keys that were created. Only a pinned namespace counts them."""
     changes: U64 = 0
-    """The total number of changes to keys, not counting expirations. The default namespace does not count them."""
+    """The total number of changes to keys, not counting expirations."""
     locked_until_ms: U64 = 0
-    """The shard time by which all claims to the namespace's locks will have expired. It is not tracked for the default
-    namespace.
-    """
+    """The shard time by which all claims to the namespace's locks will have expired."""
     retryable_until_ms: U64 = 0
-    """The shard time until which a write with an idempotency key may be retried. It stays 0 in the default namespace."""
+    """The shard time until which a write with an idempotency key may be retried."""
 
 
 class NamespaceTotals(Packed):

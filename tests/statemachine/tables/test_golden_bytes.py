@@ -15,8 +15,8 @@ from raftcache.statemachine.tables.usage import NamespaceUsage
 
 def test_the_bytes_of_a_lease() -> None:
     """A lease's record is a part of the state hash."""
-    terms = LeaseTerms(1 << 32, 70_000, 300, b"job", True, bytes(256))
-    expected = bytes.fromhex("01 96 cf0000000100000000 ce00011170 cd012c c4036a6f62 c3 c50100") + bytes(256)
+    terms = LeaseTerms(1 << 32, 70_000, 300, b"job", True, bytes(256), 9)
+    expected = bytes.fromhex("01 97 cf0000000100000000 ce00011170 cd012c c4036a6f62 c3 c50100") + bytes(256) + b"\x09"
     assert expected == LEASE_TERMS.encode(terms)
 
 

@@ -395,8 +395,8 @@ def decode(gateway: Gateway, peer: Peer, converter: Converter, message: Any, nam
     Raises: `InvalidRequest`; `NamespaceNotFound`; `PermissionDenied` if the client has no right in the namespace.
     """
     operation = converter.decode(message)
-    if converter.has_namespace and (name := message.namespace or namespace):
-        set_namespace(operation, gateway.namespace_for(peer, converter.method, name))
+    if converter.has_namespace:
+        set_namespace(operation, gateway.namespace_for(peer, converter.method, message.namespace or namespace))
     if type(operation) is Get and operation.max_age_ms:
         if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
             raise InvalidRequest(

@@ -67,7 +67,7 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
         return None
     # The general path refuses a forbidden put, and records that in the audit log.
     if not permissions.all_keys:
-        writable = permissions.in_namespace(gateway.namespace_name(namespace)).writable
+        writable = permissions.in_namespace(gateway.routes.namespace_name(namespace)).writable
         if not all(writable.contains(key) for key in keys):
             return None
     by_shard: dict[ShardId, Sequence[int]] = {}

@@ -70,7 +70,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
     namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
     scan = Scan(request.lo, request.hi or None, keys_max, bytes_max, namespace=namespace)
     scan.check(limits)
-    name = gateway.namespace_name(namespace)
+    name = gateway.routes.namespace_name(namespace)
     gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
 
     if not request.token:

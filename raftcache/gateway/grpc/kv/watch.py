@@ -160,7 +160,7 @@ class WatchStream:
         if watcher.ended:
             return
         gateway, selection = self._gateway, watcher.selection
-        name, within = gateway.namespace_name(selection.namespace), selection.within
+        name, within = gateway.routes.namespace_name(selection.namespace), selection.within
         try:
             for lo, hi in (
                 [(selection.lo, selection.hi)] if within is None else within.intersect(selection.lo, selection.hi)

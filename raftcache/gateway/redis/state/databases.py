@@ -1,8 +1,7 @@
 """Maps the numbered Redis databases to namespaces.
 
 Database n is the namespace `redis-n`, which is created at its first use. So no Redis client evicts or flushes the keys
-of other clients. Database 0 is not the default namespace, because a flush gives a namespace a new number, and that of
-the default namespace is fixed.
+of other clients.
 
 A database is pinned or sharded. A pinned one is as atomic as a single Redis.
 """

@@ -14,7 +14,7 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
-from raftcache.statemachine.tables.namespaces import QuotaAllocation
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, QuotaAllocation
 
 
 @dataclass(slots=True)
@@ -38,9 +38,8 @@ class SetNamespaces(SystemOperation):
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         check_internal(self, internal=internal)
-        shares = self.allocation.shares
-        if not shares or shares[0].namespace.number != DEFAULT_NAMESPACE:
-            raise InvalidRequest("the namespaces of a shard begin with the default one")
+        if all(share.namespace.name != DEFAULT_NAME for share in self.allocation.shares):
+            raise InvalidRequest("the namespaces of a shard include the default one")
         return SHARD_WIDE
 
     def request_bytes(self) -> int:

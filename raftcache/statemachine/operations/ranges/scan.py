@@ -7,7 +7,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, KeyTooLong
 from raftcache.formats import U32
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -74,3 +74,8 @@ class Scan(Operation):
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         return self.bytes_max
+
+
+def read_barrier() -> Scan:
+    """Returns a read of no keys, for its revision and log index. It works whichever namespaces exist."""
+    return Scan(b"", b"\0", limit=1, bytes_max=1, namespace=SYSTEM_NAMESPACE)
