@@ -115,7 +115,7 @@ services:
     depends_on:
       init: {condition: service_completed_successfully}
     command: >-
-      backup schedule ${BACKUP_LOCATION:-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} --keep ${BACKUP_KEEP:-7}
+      backup schedule ${BACKUP_LOCATION:-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} ${BACKUP_RETENTION:-}
     environment:
       - RAFTCACHE_ENDPOINTS=n1:7400,n2:7400,n3:7400
       - RAFTCACHE_BACKUP_KEY_FILE=${BACKUP_KEY_FILE:+/run/backup.key}

@@ -104,6 +104,10 @@ def main() -> None:
             say(f"save beside those puts:   {options.megabytes / statistics.median(seconds):.0f} MB/s")
             unlimited = seconds_of("save", system, location, "--rate", "0")
             say(f"save alone, with --rate 0: {options.megabytes / unlimited:.0f} MB/s")
+            in_place = seconds_of("restore", system, location, "--namespace", "default", "--yes")
+            say(
+                f"restore in place:         {options.megabytes / in_place:.0f} MB/s, {len(keys) / in_place:,.0f} keys/s"
+            )
         with raftcache_cluster(scratch / "new", shards=SHARDS + 1) as system:
             say(f"verify and restore:       {options.megabytes / seconds_of('restore', system, location):.0f} MB/s")
             check_stored(system, len(keys))

@@ -190,6 +190,20 @@ ALERTS = (
         minutes=5,
     ),
     Alert(
+        "BackupUnconfigured",
+        "No backup scheduler has ever signed in. If you want none, run: raftcache backup expect never",
+        "backup.md#when-a-backup-is-overdue",
+        f"min by (job) ({names.BACKUP_UNCONFIGURED.name}) > 0",
+        minutes=45,
+    ),
+    Alert(
+        "BackupsUndeleted",
+        "Old backups cannot be deleted, so their store will fill up.",
+        "backup.md#which-backups-are-kept",
+        f"max by (job) ({names.BACKUPS_UNDELETED.name}) > 0",
+        minutes=5,
+    ),
+    Alert(
         "ChangeStuck",
         "A change of the cluster makes no progress.",
         "membership.md#a-change-is-stuck",

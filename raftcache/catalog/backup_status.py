@@ -25,7 +25,13 @@ class BackupStatus:
     interval_ms: int = 0
     """The expected time between two backups, or 0 if none are expected."""
     expected_since_ms: int = 0
-    """When the cluster began to expect backups. The deadline counts from here until the first one succeeds."""
+    """When the cluster began to expect backups. The deadline counts from here until the first one succeeds. It is 0 until
+    somebody sets an interval, or says that there is none.
+    """
+    undeleted: int = 0
+    """The number of old backups that the store refused to delete at the last attempt."""
+    restored_from: int = 0
+    """The id of the backup from which this cluster was restored, or 0."""
 
     @property
     def deadline_ms(self) -> int:
@@ -54,4 +60,4 @@ class BackupStatus:
         if interval_ms and not INTERVAL_MS_MIN <= interval_ms <= YEAR_MS:
             raise InvalidRequest("the interval of backups is 1s to 365d", metadata={"field": "interval_ms"})
         since_ms = self.expected_since_ms if self.interval_ms else now_ms
-        return replace(self, interval_ms=interval_ms, expected_since_ms=since_ms if interval_ms else 0)
+        return replace(self, interval_ms=interval_ms, expected_since_ms=since_ms)

@@ -7,6 +7,7 @@ Rules of this file:
   the same name;
 - a name never leads to two namespaces that serve the same key. So a namespace is *suspended* in all its shards before
   it is dropped or renamed. A flush needs no such step, because each key stays in its shard;
+- the name `default` always leads to a sharded namespace, which may be replaced like any other;
 - a pinned namespace keeps all its keys in one slot, which follows from its number. So it is placed on a shard by
   skipping numbers, and it is pinned or sharded for as long as it exists.
 """
@@ -155,39 +156,32 @@ class NamespaceList:
                 listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name, self.token_floor)
         return listed
 
-    def with_renamed(self, name: str, *, new_name: str) -> "NamespaceList":
-        """Returns the list in which the namespace `name` is called `new_name`. Returns `self` if that was done already.
+    def with_replaced(
+        self, name: str, *, replacement: str, old_name: str, replacement_number: int | None = None
+    ) -> "NamespaceList":
+        """Returns the list in which the namespace `replacement` is called `name`. If a namespace has that name, it passes
+        its settings on, and is renamed to `old_name`. With `replacement_number`, the change may be repeated.
 
-        Raises: `InvalidRequest` for an invalid name or the default namespace; `NamespaceNotFound`; `PreconditionFailed`
-        if `new_name` is taken.
+        Raises: `InvalidRequest` for invalid names; `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or
+        `replacement` has another number.
         """
-        check_name(new_name)
-        if DEFAULT_NAME in (name, new_name):
-            raise InvalidRequest("the default namespace cannot be renamed or replaced")
-        if new_name in self.by_name:
-            if name in self.by_name:
-                raise PreconditionFailed(f"namespace {new_name} exists: drop it first, or choose another name")
-            return self
-        return self._with([self._renamed(name, to=new_name)])
-
-    def with_replaced(self, name: str, *, replacement: str, old_name: str) -> "NamespaceList":
-        """Returns the list in which the namespace `replacement` takes over the name and settings of the namespace
-        `name`. The replaced one is renamed to `old_name`. Returns `self` if that was done already.
-
-        Raises: `InvalidRequest` for invalid names or the default namespace; `NamespaceNotFound`; `PreconditionFailed`
-        if `old_name` is taken.
-        """
+        check_name(name)
         check_name(old_name)
-        if len({name, replacement, old_name, DEFAULT_NAME}) < 4:
-            raise InvalidRequest("the three names must differ, and the default namespace cannot be renamed")
-        old = self.named(name)
-        if old_name in self.by_name:
-            if replacement in self.by_name:
-                raise PreconditionFailed(f"namespace {old_name} exists: drop it first")
+        if len({name, replacement, old_name}) < 3 or replacement == DEFAULT_NAME:
+            raise InvalidRequest("the three names must differ, and the default namespace cannot replace another")
+        old = self.by_name.get(name)
+        if old is not None and old.number == replacement_number:
             return self
-        return self._with(
-            [self._renamed(name, to=old_name), _with_settings_of(old, self._renamed(replacement, to=name))]
-        )
+        new = self._renamed(replacement, to=name)
+        if replacement_number not in (None, new.number):
+            raise PreconditionFailed(f"namespace {replacement} was flushed or created anew meanwhile")
+        if old is None:
+            return self._with([new])
+        if name == DEFAULT_NAME and is_pinned(new.number):
+            raise InvalidRequest("the default namespace is always sharded")
+        if old_name in self.by_name:
+            raise PreconditionFailed(f"namespace {old_name} exists: drop it first")
+        return self._with([self._renamed(name, to=old_name), _with_settings_of(old, new)])
 
     def with_swapped(self, first: Namespace, second: Namespace) -> "NamespaceList":
         """Returns the list in which two namespaces have exchanged their names and settings, as in Redis' SWAPDB. Unlike

@@ -1,6 +1,6 @@
 """Says how much data or failure tolerance a change would cost, for `toolkit.options.confirm`.
 
-Each function returns a sentence, or "" if nothing is lost. An amount that is unknown counts as a loss.
+Each function `of_...` returns a sentence, or "" if nothing is lost. An amount that is unknown counts as a loss.
 """
 
 from collections import Counter
@@ -23,6 +23,16 @@ _ANY_KEY = 2
 def of_drop(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning that says how much data dropping `namespace` deletes."""
     return f"this deletes namespace {namespace.name} for good, which holds {_content(namespace)}"
+
+
+def of_replacement(namespace: admin_pb2.Namespace) -> str:
+    """Returns a warning that says how much data a restore in place takes away from the clients of `namespace`."""
+    return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; those are kept under another name"
+
+
+def may_hold_keys(namespace: admin_pb2.Namespace) -> bool:
+    """Returns whether `namespace` has keys, or is not known to be empty."""
+    return bool(namespace.keys or namespace.statistics_hidden or namespace.silent_shards)
 
 
 def of_settings(namespace: admin_pb2.Namespace, change: admin_pb2.NamespaceSettings) -> str:
@@ -62,7 +72,7 @@ def _possible_eviction(namespace: admin_pb2.Namespace, settings: admin_pb2.Names
     limits = [format_bytes(settings.bytes_max)] if settings.bytes_max else []
     limits += [plural(settings.keys_max, "key")] if settings.keys_max else []
     limits += ["the space on its nodes"]
-    if _reach(settings) and (namespace.keys or namespace.statistics_hidden or namespace.silent_shards):
+    if _reach(settings) and may_hold_keys(namespace):
         keys = "keys" if _reach(settings) == _ANY_KEY else "keys with a TTL"
         return f"this evicts {keys} if namespace {namespace.name} outgrows {' or '.join(limits)}; it holds {_content(namespace)}"
     return ""

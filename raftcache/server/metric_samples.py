@@ -54,6 +54,8 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         backup_sent_bytes=engine.backups.sent_bytes,
         backup_last_success_ms=engine.metadata.backup_status.last_success_ms,
         backup_interval_ms=engine.metadata.backup_status.interval_ms,
+        backup_unconfigured=not engine.metadata.backup_status.expected_since_ms,
+        backups_undeleted=engine.metadata.backup_status.undeleted,
         backup_deadline_ms=engine.metadata.backup_status.deadline_ms,
         replicas_quiesced=len(engine.replicas) - len(engine.registry.active),
         leases=_count_keys_on_leaders(engine, LEASES),

@@ -313,6 +313,8 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.BACKUP_SENT_BYTES, lambda node: node.backup_sent_bytes),
     (names.BACKUP_LAST_SUCCESS, lambda node: node.backup_last_success_ms / 1000),
     (names.BACKUP_INTERVAL, lambda node: node.backup_interval_ms / 1000),
+    (names.BACKUP_UNCONFIGURED, lambda node: node.backup_unconfigured),
+    (names.BACKUPS_UNDELETED, lambda node: node.backups_undeleted),
     (names.BACKUP_DEADLINE, lambda node: node.backup_deadline_ms / 1000),
     (names.LOG_LINES_LOST, lambda node: node.log_lines_lost),
     (names.AUTH_ENABLED, lambda node: int(node.auth_enabled)),

@@ -612,6 +612,10 @@ BACKUP_LAST_SUCCESS = _gauge(
 BACKUP_INTERVAL = _gauge(
     "raftcache_backup_interval_seconds", "The expected time between two backups; 0 if none are expected."
 )
+BACKUP_UNCONFIGURED = _gauge(
+    "raftcache_backup_unconfigured", "1 until a scheduler has signed in, or `raftcache backup expect` has run."
+)
+BACKUPS_UNDELETED = _gauge("raftcache_backups_undeleted", "Old backups that the store has refused to delete.")
 BACKUP_DEADLINE = _gauge(
     "raftcache_backup_deadline_timestamp_seconds",
     "When the next backup is overdue, in seconds since 1970; 0 if none is expected.",

@@ -122,6 +122,8 @@ class NodeSample:
     backup_sent_bytes: int = 0
     backup_last_success_ms: int = 0
     backup_interval_ms: int = 0
+    backup_unconfigured: bool = False
+    backups_undeleted: int = 0
     backup_deadline_ms: int = 0
     log_lines_lost: int = 0
     auth_enabled: bool = False

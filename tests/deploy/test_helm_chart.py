@@ -272,7 +272,7 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
     """YAML reads `off` as a boolean and an empty section as null, and Helm prints a large number with an exponent."""
     values = yaml.safe_load("""
         settings: {console: {key_browser: off}, limits: {sessions_max: 1000000}}
-        backup: {enabled: true, keep: 1000000}
+        backup: {enabled: true, keep: 1000000, keepWeekly: 4}
         tls: {existingSecret: "2027"}
         namespaces:
         podLabels:
@@ -283,7 +283,7 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
         -2:
     ]
     assert "2027" == server["volumes"][0]["secret"]["secretName"]
-    assert "--keep=1000000" in backup["containers"][0]["args"]
+    assert ["--keep=1000000", "--keep-weekly=4"] == [word for word in backup["containers"][0]["args"] if "keep" in word]
     assert {} == json.loads(job["containers"][0]["env"][-1]["value"])["namespaces"]
 
 

@@ -59,6 +59,7 @@ ORDINARY: Series = {
     "_peer_connected peer=7": "1x20 0x40",
     "_peer_send_failures_total peer=7": "0x20 9x40",
     "_certificate_expiry_timestamp_seconds port=peer": f"{15 * 86400}x60",
+    "_backup_unconfigured": "1x20 0x40",
     "_backup_deadline_timestamp_seconds": "0x20 3000x20 6000x20",
     "_jobs_stalled": "0x20 1 1 0x40",
     **durations("_wal_fsync_duration_seconds", slow_percent=0),
@@ -90,6 +91,8 @@ TROUBLES: list[tuple[str, Series]] = [
     ("DamageFound", {"_events_total event=log_damaged": "_x30 1x30", "process_start_time_seconds": "_x30 1800x30"}),
     ("CertificateExpires", {"_certificate_expiry_timestamp_seconds port=client": f"{13 * 86400}x60"}),
     ("BackupOverdue", {"_backup_deadline_timestamp_seconds": "3000x60"}),
+    ("BackupUnconfigured", {"_backup_unconfigured": "1x60"}),
+    ("BackupsUndeleted", {"_backups_undeleted": "2x60"}),
     ("ChangeStuck", {"_jobs_stalled": "1x60"}),
 ]
 

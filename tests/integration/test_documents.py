@@ -46,6 +46,7 @@ PAGES = (
     pytest.param("docs/operating/console.md", marks=pytest.mark.long),
     pytest.param("docs/operating/disk-full.md", marks=pytest.mark.long),
     pytest.param("docs/operating/slow-disk.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/undo.md", marks=pytest.mark.long),
     pytest.param("docs/operating/backup.md", marks=pytest.mark.long),
     pytest.param("docs/operating/encryption.md", marks=pytest.mark.long),
 )

@@ -9,14 +9,31 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import NamespaceChanged, Overloaded, PreconditionFailed, PutResultsDiffer, Unavailable
+from raftcache.errors import (
+    NamespaceChanged,
+    NamespaceNotFound,
+    Overloaded,
+    PreconditionFailed,
+    PutResultsDiffer,
+    Unavailable,
+)
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.ids import ShardId
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
-from raftcache.statemachine.operations import KeepAlive, Lock, Operation, Put, PutMany, RevokeLease, WriteResult
+from raftcache.statemachine.operations import (
+    Get,
+    GrantLease,
+    KeepAlive,
+    Lock,
+    Operation,
+    Put,
+    PutMany,
+    RevokeLease,
+    WriteResult,
+)
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.gateway.redis_servers import RedisServers
@@ -42,11 +59,12 @@ class Scene:
     def admin(self, method: str, *arguments: object, **options: object) -> Any:
         return administer(self.nodes, getattr(self.catalog.administration.namespaces, method)(*arguments, **options))
 
-    def convert(self, versions: dict[str, str] | None = None) -> None:
-        self.admin("replace", NAME, replacement=COPY, old_name=OLD, if_versions=versions)
+    def convert(self, versions: dict[str, object] | None = None) -> None:
+        self.admin("replace", NAME, replacement=COPY, old_name=OLD, **versions or {})
 
-    def versions(self) -> dict[str, str]:
-        return {each.namespace.name: each.version for each in self.admin("describe", "")}
+    def versions(self) -> dict[str, object]:
+        found = {each.namespace.name: each for each in self.admin("describe", "")}
+        return {"if_version": found[NAME].version, "replacement_number": found[COPY].namespace.number}
 
     def run(self, operation: Operation) -> Any:
         asked = PendingRequest(request := Request(None, operation, operation.check(LimitsSection()), 1 << 60))
@@ -333,6 +351,45 @@ def test_fencing_tokens_keep_rising_when_a_name_moves_to_another_shard(change: s
 
 
 @pytest.mark.slow
+def test_a_conversion_does_not_bring_a_dropped_namespace_back() -> None:
+    """A free name may be given to a replacement, but not if a version of it is expected."""
+    scene = Scene()
+    versions = scene.versions()
+    scene.admin("drop", NAME)
+    with pytest.raises(NamespaceNotFound):
+        scene.convert(versions)
+
+
+def test_a_node_that_missed_the_replacement_of_the_default_namespace_never_uses_the_original(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The original's records are removed once it is dropped, like those of any other namespace."""
+    scene = Scene()
+    scene.run(Put(b"k", b"old"))
+    keep_metadata_from(scene.third, monkeypatch)
+    scene.admin("replace", "default", replacement=COPY, old_name=OLD)
+    for operation in (Put(b"k", b"late"), Get(b"k")):
+        assert isinstance(scene.nodes.ask(scene.third, operation).result, NamespaceChanged)
+    (machine,) = [each.machine for each in scene.leader.engine.registry.replicas.values() if each.shard != CATALOG]
+    assert 1 == machine.keys_in(0)
+    scene.admin("drop", OLD)
+    scene.servers.until(lambda: machine.keys_in(0) == 0)
+
+
+@pytest.mark.slow
+def test_leases_and_locks_end_when_their_namespace_is_replaced() -> None:
+    """Otherwise the old holder would go on renewing its lock beside the holder in the replacement."""
+    scene = Scene()
+    number = scene.leader.engine.metadata.namespaces.named(NAME).number
+    old = [scene.run(Lock(b"job", 60_000, namespace=number)).claim, scene.run(GrantLease(b"k", 60_000, number)).lease]
+    unrelated = scene.run(GrantLease(b"k", 60_000)).lease
+    scene.convert()
+    assert ["LEASE_EXPIRED"] * 2 == [scene.run(KeepAlive(lease)).reason for lease in old]
+    new = scene.run(Lock(b"job", 60_000, namespace=scene.leader.engine.metadata.namespaces.named(NAME).number)).claim
+    assert [unrelated, new] == [scene.run(KeepAlive(lease)).lease for lease in (unrelated, new)]
+
+
+@pytest.mark.slow
 def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:
     """That copy may be unfinished."""
     scene = Scene()
@@ -344,7 +401,7 @@ def test_a_delayed_conversion_does_not_take_the_copy_of_a_later_one() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "options"), [("drop", {}), ("rename", {"new_name": OLD})])
+@pytest.mark.parametrize(("method", "options"), [("drop", {}), ("replace", {"replacement": COPY, "old_name": OLD})])
 def test_a_name_stays_while_a_shard_still_serves_it(
     method: str, options: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,7 +67,7 @@ namespaces: {}
 #   heal.after: 30m
 clusterSettings: {}
 # Whether an upgrade may evict stored keys or lower the failure tolerance. Otherwise it fails, and the log of its Job
-# says how much would be lost. A lower backup.keep needs it too, to take effect. Give it for one upgrade, with --set.
+# says how much would be lost. Keeping fewer backups needs it too, to take effect. Give it for one upgrade, with --set.
 confirmLoss: false
 # Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
 #   limits: {connections_max: 20000}
@@ -114,8 +114,12 @@ backup:
   every: 24h
   # The time of day in UTC, as in "03:00".
   at: ""
-  # The number of backups to keep.
-  keep: 7
+  # A backup stays if it is one of the newest `keep`, or the last one of so many hours, days or weeks. If all four are 0,
+  # keep and keepDaily are 7.
+  keep: 0
+  keepHourly: 0
+  keepDaily: 0
+  keepWeekly: 0
   # The uncompressed bytes that are saved per second, as in 50MiB, or 0 for no limit. The default is 6MiB for each node.
   rate: ""
   encryption:

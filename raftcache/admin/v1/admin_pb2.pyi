@@ -2266,6 +2266,7 @@ class Namespace(_message.Message):
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     LIMITED_BY_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -2288,6 +2289,8 @@ class Namespace(_message.Message):
     """The slot of all its keys, if it is pinned."""
     version: _builtins.str
     """An opaque token for ReplaceNamespace, which differs after any change of its keys other than an expiry."""
+    number: _builtins.int
+    """Its identity, which is never reused. A flush or a replacement gives the name another number."""
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """Its settings."""
@@ -2321,10 +2324,11 @@ class Namespace(_message.Message):
         pinned_slot: _builtins.int | None = ...,
         version: _builtins.str = ...,
         limited_by: _abc.Iterable[_builtins.str] | None = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "number", b"number", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
     _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
@@ -2594,22 +2598,26 @@ class CopyAuthTableResponse(_message.Message):
     AUTH_TABLE_FIELD_NUMBER: _builtins.int
     CRC32C_FIELD_NUMBER: _builtins.int
     LIBRARIES_FIELD_NUMBER: _builtins.int
+    RESTORED_FROM_FIELD_NUMBER: _builtins.int
     auth_table: _builtins.bytes
     """The users, roles and tokens, and whether access control is on, in the form that BeginRestore takes."""
     crc32c: _builtins.int
     """The CRC-32C of `auth_table` followed by `libraries`."""
     libraries: _builtins.bytes
     """The libraries of Redis functions, which may belong to these users, in the form that BeginRestore takes."""
+    restored_from: _builtins.int
+    """The number of the backup from which this cluster was restored; 0 = none."""
     def __init__(
         self,
         *,
         auth_table: _builtins.bytes = ...,
         crc32c: _builtins.int = ...,
         libraries: _builtins.bytes = ...,
+        restored_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "crc32c", b"crc32c", "libraries", b"libraries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "crc32c", b"crc32c", "libraries", b"libraries", "restored_from", b"restored_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2624,28 +2632,36 @@ class ReportBackupRequest(_message.Message):
 
     AGE_MS_FIELD_NUMBER: _builtins.int
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    UNDELETED_FIELD_NUMBER: _builtins.int
     age_ms: _builtins.int
     """A backup has succeeded that began this many milliseconds ago."""
     interval_ms: _builtins.int
     """The expected time between two backups, from a second to a year; 0 = none are expected."""
+    undeleted: _builtins.int
+    """The number of old backups that the store has refused to delete."""
     def __init__(
         self,
         *,
         age_ms: _builtins.int | None = ...,
         interval_ms: _builtins.int | None = ...,
+        undeleted: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "age_ms", b"age_ms", "interval_ms", b"interval_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "_undeleted", b"_undeleted", "age_ms", b"age_ms", "interval_ms", b"interval_ms", "undeleted", b"undeleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "age_ms", b"age_ms", "interval_ms", b"interval_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_interval_ms", b"_interval_ms", "_undeleted", b"_undeleted", "age_ms", b"age_ms", "interval_ms", b"interval_ms", "undeleted", b"undeleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
     _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
     _WhichOneofReturnType__interval_ms: _TypeAlias = _typing.Literal["interval_ms"]  # noqa: Y015
     _WhichOneofArgType__interval_ms: _TypeAlias = _typing.Literal["_interval_ms", b"_interval_ms"]  # noqa: Y015
+    _WhichOneofReturnType__undeleted: _TypeAlias = _typing.Literal["undeleted"]  # noqa: Y015
+    _WhichOneofArgType__undeleted: _TypeAlias = _typing.Literal["_undeleted", b"_undeleted"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__age_ms) -> _WhichOneofReturnType__age_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__interval_ms) -> _WhichOneofReturnType__interval_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__undeleted) -> _WhichOneofReturnType__undeleted | None: ...
 
 Global___ReportBackupRequest: _TypeAlias = ReportBackupRequest  # noqa: Y015
 
@@ -2886,62 +2902,10 @@ class FinishRestoreResponse(_message.Message):
 Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015
 
 @_typing.final
-class RenameNamespaceRequest(_message.Message):
-    """Renames a namespace that a tool has filled under a temporary name. Its keys and settings stay. Its locks do not follow it,
-    and its watchers end. The caller needs the right `admin` on both names. If only `new_name` exists, the call counts as a
-    retry, and succeeds without a change.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-    _response_type: RenameNamespaceResponse
-
-    NAME_FIELD_NUMBER: _builtins.int
-    NEW_NAME_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    """The namespace to rename. It must not be the default namespace."""
-    new_name: _builtins.str
-    """An unused name."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        new_name: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "new_name", b"new_name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RenameNamespaceRequest: _TypeAlias = RenameNamespaceRequest  # noqa: Y015
-
-@_typing.final
-class RenameNamespaceResponse(_message.Message):
-    """The response to RenameNamespace."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DESCRIPTION_FIELD_NUMBER: _builtins.int
-    description: _builtins.str
-    """What was done, for people."""
-    def __init__(
-        self,
-        *,
-        description: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RenameNamespaceResponse: _TypeAlias = RenameNamespaceResponse  # noqa: Y015
-
-@_typing.final
 class ReplaceNamespaceRequest(_message.Message):
-    """Renames the namespace `name` to `old_name`, and `replacement` to `name`. The replacement gets the limits, the eviction
-    policy and the default TTL of the namespace that it replaces. No key is deleted. The caller needs the right `admin` on all
-    three names.
+    """Renames the namespace `replacement` to `name`. If a namespace has that name, it is renamed to `old_name`, and the replacement
+    gets its limits, eviction policy and default TTL. No key is deleted, but the locks, leases and watches of both end. The caller
+    needs the right `admin` on all three names.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2951,10 +2915,10 @@ class ReplaceNamespaceRequest(_message.Message):
     REPLACEMENT_FIELD_NUMBER: _builtins.int
     OLD_NAME_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
-    IF_REPLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
     IGNORE_RETRIES_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_NUMBER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The namespace to replace. It must not be the default namespace."""
+    """The name to give."""
     replacement: _builtins.str
     """The namespace that gets the name."""
     old_name: _builtins.str
@@ -2963,12 +2927,12 @@ class ReplaceNamespaceRequest(_message.Message):
     """If set, the call fails with PRECONDITION_FAILED unless the namespace `name` still has this `version`, and
     none of its locks is held.
     """
-    if_replacement_version: _builtins.str
-    """The same for `replacement`. So a delayed call cannot put the unfinished copy of a later attempt in place."""
     ignore_retries: _builtins.bool
     """Unless this is set, the call fails with PRECONDITION_FAILED while a write to `name` with an idempotency key may be
     retried, because the replacement could apply it a second time. The error's metadata `wait_ms` says for how long.
     """
+    replacement_number: _builtins.int
+    """The `number` that the replacement must have. With it, the call may be repeated."""
     def __init__(
         self,
         *,
@@ -2976,14 +2940,16 @@ class ReplaceNamespaceRequest(_message.Message):
         replacement: _builtins.str = ...,
         old_name: _builtins.str = ...,
         if_version: _builtins.str = ...,
-        if_replacement_version: _builtins.str = ...,
         ignore_retries: _builtins.bool = ...,
+        replacement_number: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number", "replacement_number", b"replacement_number"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_replacement_version", b"if_replacement_version", "if_version", b"if_version", "ignore_retries", b"ignore_retries", "name", b"name", "old_name", b"old_name", "replacement", b"replacement"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number", "if_version", b"if_version", "ignore_retries", b"ignore_retries", "name", b"name", "old_name", b"old_name", "replacement", b"replacement", "replacement_number", b"replacement_number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__replacement_number: _TypeAlias = _typing.Literal["replacement_number"]  # noqa: Y015
+    _WhichOneofArgType__replacement_number: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replacement_number) -> _WhichOneofReturnType__replacement_number | None: ...
 
 Global___ReplaceNamespaceRequest: _TypeAlias = ReplaceNamespaceRequest  # noqa: Y015
 

@@ -145,11 +145,6 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
                 _registered_method=True)
-        self.RenameNamespace = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/RenameNamespace',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceResponse.FromString,
-                _registered_method=True)
         self.ReplaceNamespace = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/ReplaceNamespace',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceRequest.SerializeToString,
@@ -365,13 +360,6 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RenameNamespace(self, request, context):
-        """Gives a namespace a name that is not in use.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ReplaceNamespace(self, request, context):
         """Gives the name of a namespace to another one, in one step.
         """
@@ -561,11 +549,6 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DropNamespace,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.SerializeToString,
-            ),
-            'RenameNamespace': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenameNamespace,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceResponse.SerializeToString,
             ),
             'ReplaceNamespace': grpc.unary_unary_rpc_method_handler(
                     servicer.ReplaceNamespace,
@@ -1218,33 +1201,6 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/DropNamespace',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RenameNamespace(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftcache.admin.v1.AdminService/RenameNamespace',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RenameNamespaceResponse.FromString,
             options,
             channel_credentials,
             insecure,

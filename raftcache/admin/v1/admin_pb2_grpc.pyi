@@ -84,8 +84,6 @@ class AdminServiceStub:
     """Changes settings of a namespace."""
     DropNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DropNamespaceRequest, _admin_pb2.DropNamespaceResponse]
     """Drops a namespace with all its keys."""
-    RenameNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RenameNamespaceRequest, _admin_pb2.RenameNamespaceResponse]
-    """Gives a namespace a name that is not in use."""
     ReplaceNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNamespaceRequest, _admin_pb2.ReplaceNamespaceResponse]
     """Gives the name of a namespace to another one, in one step."""
     RunRedisCommands: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunRedisCommandsRequest, _admin_pb2.RunRedisCommandsResponse]
@@ -158,8 +156,6 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Changes settings of a namespace."""
     DropNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.DropNamespaceRequest, _admin_pb2.DropNamespaceResponse]  # type: ignore[assignment]
     """Drops a namespace with all its keys."""
-    RenameNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.RenameNamespaceRequest, _admin_pb2.RenameNamespaceResponse]  # type: ignore[assignment]
-    """Gives a namespace a name that is not in use."""
     ReplaceNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNamespaceRequest, _admin_pb2.ReplaceNamespaceResponse]  # type: ignore[assignment]
     """Gives the name of a namespace to another one, in one step."""
     RunRedisCommands: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunRedisCommandsRequest, _admin_pb2.RunRedisCommandsResponse]  # type: ignore[assignment]
@@ -361,14 +357,6 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DropNamespaceResponse, _abc.Awaitable[_admin_pb2.DropNamespaceResponse]]:
         """Drops a namespace with all its keys."""
-
-    @_abc_1.abstractmethod
-    def RenameNamespace(
-        self,
-        request: _admin_pb2.RenameNamespaceRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RenameNamespaceResponse, _abc.Awaitable[_admin_pb2.RenameNamespaceResponse]]:
-        """Gives a namespace a name that is not in use."""
 
     @_abc_1.abstractmethod
     def ReplaceNamespace(

@@ -6,8 +6,9 @@
 - `schedule`: makes, verifies and reports one backup in each period of a schedule.
 - `interval`: tells the cluster how often to expect a backup.
 - `retention`: names backups by their time, and deletes the old ones.
+- `selection`: chooses a backup by its name or time.
 - `restore`: verifies a backup and writes its keys into a new cluster.
-- `namespace_restore`: restores one namespace of a backup into a cluster that is in use.
+- `namespace_restore`: restores namespaces of a backup into a cluster that is in use.
 - `saved_keys`: reads the keys and collections of one namespace out of a backup.
 - `recover`: `raftcache debug recover`, which builds a backup from the data directories of stopped nodes.
 """

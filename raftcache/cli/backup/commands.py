@@ -1,35 +1,45 @@
 """`raftcache backup`: save a running cluster, list and verify backups, restore one or a namespace of it."""
 
+import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
-from raftcache.catalog.settings import YEAR_MS
+from raftcache.catalog.settings import MINUTE_MS, YEAR_MS
 from raftcache.cli.backup.interval import report_interval
-from raftcache.cli.backup.keys import KEY_MISMATCH_HINT, key_file_options, keygen, read_candidates
+from raftcache.cli.backup.keys import KEY_MISMATCH_HINT, key_file_options, keygen
 from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, plural, show, write_json
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, PermissionDenied, RaftCacheError
 from raftcache.net.addresses import hide_passwords
 
 if TYPE_CHECKING:
+    from raftcache.cli.backup.namespace_restore import RestoredNamespace
+    from raftcache.cli.backup.retention import RetentionPolicy
     from raftcache.storage.backup.archive import BackupArchive
     from raftcache.storage.backup.keys import BackupKeyFile
     from raftcache.storage.backup.manifest import BackupManifest
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
-CLOCK_SKEW_MS_MAX = 300_000
-"""How far a backup's start time may be ahead of the local clock. Beyond that, it is not trusted to be the newest."""
+_KEEP_OPTIONS = {
+    "--keep": "Keep the newest N backups.",
+    "--keep-hourly": "Keep the last backup of each of the last N hours.",
+    "--keep-daily": "The same for days, in UTC.",
+    "--keep-weekly": "The same for weeks, which begin on Monday.",
+}
 
 
 @click.group()
@@ -68,14 +78,44 @@ def _interval_ms(text: str) -> int:
     return interval_ms
 
 
+def _past_time_ms(text: str) -> int:
+    """Parses a time in ISO 8601, or a duration before now, into milliseconds since 1970. Raises: `BadParameter`."""
+    now_ms, advice = (
+        SystemClock().wall_ms(),
+        "write 2027-01-31T14:05:00Z, 2027-01-31T15:05+01:00, or 20m for 20 minutes ago",
+    )
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        if not 0 < (age_ms := parse_seconds(text) * 1000) < now_ms:
+            raise click.BadParameter(f"{text!r} is not a time; {advice}") from None
+        return now_ms - round(age_ms)
+    if moment.tzinfo is None:
+        raise click.BadParameter(f"{text!r} has no time zone; {advice}")
+    # A minute allows for a node whose clock is ahead.
+    if not 0 <= (time_ms := round(moment.timestamp() * 1000)) <= now_ms + MINUTE_MS:
+        raise click.BadParameter(f"{text!r} is not between 1970 and now, {format_timestamp(now_ms, 'seconds')}")
+    return time_ms
+
+
+def _retention_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Adds the options `--keep...` to a command, which gets them as `retention`: a `RetentionPolicy`, or None."""
+
+    @wraps(function)
+    def run(**options: Any) -> None:
+        from raftcache.cli.backup.retention import RetentionPolicy
+
+        policy = RetentionPolicy(*(options.pop(name[2:].replace("-", "_")) or 0 for name in _KEEP_OPTIONS))
+        function(retention=policy if any(policy) else None, **options)
+
+    for name, about in reversed(_KEEP_OPTIONS.items()):
+        click.option(name, type=click.IntRange(min=1), metavar="N", help=about)(run)
+    return run
+
+
 @backup.command()
 @_location_and_name_arguments
-@click.option(
-    "--keep",
-    type=click.IntRange(min=1),
-    metavar="N",
-    help="Verify the backup, then keep only the newest N that were saved without a NAME. It asks before it deletes several.",
-)
+@_retention_options
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
 @key_file_options
 @_rate_option(None)
@@ -87,7 +127,7 @@ def save(
     location: str,
     name: str | None,
     key_file: "BackupKeyFile | None",
-    keep: int | None,
+    retention: "RetentionPolicy | None",
     resume: bool,
     yes: bool,
     rate: int | None,
@@ -101,29 +141,33 @@ def save(
 
     It also has the users, roles and tokens, with the hashes of their secrets. The role `backup` is enough to save it.
 
+    With a --keep option, it verifies the backup, and then deletes those that were saved without a NAME and that no such option keeps.
+    It asks before it deletes several.
+
     \b
     raftcache backup save ./backups
     raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
     raftcache backup save ./backups --key-file backup.key
     raftcache backup save ./backups --resume
     """
-    from raftcache.cli.backup.retention import BackupSeries
-    from raftcache.cli.backup.save import report_success, save_backup
+    from raftcache.cli.backup.retention import BackupSeries, delete_old
+    from raftcache.cli.backup.save import report_success, report_undeleted, save_backup
     from raftcache.cli.backup.schedule import NAME_PREFIX
+    from raftcache.cli.backup.selection import BackupSelector
     from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
         raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
-    if name is not None and keep is not None:
+    if name is not None and retention is not None:
         raise click.UsageError("--keep applies only to backups that are named by their time: leave NAME out")
     series = BackupSeries(location, key_file=key_file)
     with _translate_archive_errors():
         if resume:
-            archive = _find_backup(location, name, key_file, complete=False)
+            archive = BackupSelector(location, name, key_file, complete=False).select()
         else:
             archive = BackupArchive(location, name, key_file) if name else series.archive_at(SystemClock().wall_ms())
         # The scheduler trusts its complete backups, including one that an operator has resumed.
-        reads_back = keep is not None or archive.name.startswith(NAME_PREFIX)
+        reads_back = retention is not None or archive.name.startswith(NAME_PREFIX)
         try:
             manifest = save_backup(archive, target, resume=resume, verify=reads_back, bytes_per_second=rate)
         except (CliError, RaftCacheError, ArchiveError, KeyboardInterrupt):
@@ -138,12 +182,15 @@ def save(
         except (CliError, RaftCacheError) as error:
             note(f"the backup is complete, but the cluster's metrics will not show it: {error.message}")
         _print_backup("saved", archive, manifest, output)
-        if keep is None:
+        if retention is None:
             return
-        # In a rotation, each new backup displaces one.
-        if (count := sum(old.complete for _, old in series.surplus(manifest, keep=keep))) > 1:
-            confirm(f"the backup is complete, and --keep {keep} deletes {count} older ones", yes=yes)
-        if not series.delete_old(manifest, keep=keep):
+        backups = series.up_to(manifest)
+        if warning := retention.bulk_deletion(backups):
+            confirm(f"the backup is complete, and {warning}", yes=yes)
+        undeleted = delete_old(backups, retention)
+        with suppress(CliError, RaftCacheError):  # The exit code tells of it too.
+            report_undeleted(target, undeleted)
+        if undeleted:
             raise CliError(
                 "the backup is complete, but old ones are left", hint="check the right to delete in the store"
             )
@@ -162,9 +209,7 @@ def save(
     show_default=True,
     help="A time of day, in UTC, at which a backup is due.",
 )
-@click.option(
-    "--keep", type=click.IntRange(min=1), metavar="N", default=7, show_default=True, help="Number of backups to keep."
-)
+@_retention_options
 @key_file_options
 @_rate_option(None)
 @yes_option
@@ -176,7 +221,7 @@ def schedule(
     key_file: "BackupKeyFile | None",
     every: int,
     at: datetime,
-    keep: int,
+    retention: "RetentionPolicy | None",
     yes: bool,
     rate: int | None,
     target: Target,
@@ -186,18 +231,26 @@ def schedule(
 
     Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a
     failure. Each backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
-    and interval are ever deleted. If it finds several more than --keep, it keeps that many, unless you add --yes.
+    and interval are ever deleted. A backup stays if any --keep option keeps it; the default is --keep 7 --keep-daily 7. If that
+    would delete several at the start, it keeps as many as it found, unless you add --yes.
 
     From then on the cluster expects backups: `raftcache status` and an alert say when one is overdue.
 
     \b
     raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
-    raftcache backup schedule ./backups --every 1h --keep 48
+    raftcache backup schedule ./backups --every 1h --keep-hourly 24 --keep-daily 7 --keep-weekly 4
     """
+    from raftcache.cli.backup.retention import DEFAULT_RETENTION
     from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
 
     offset_ms = (at.hour * 60 + at.minute) * 60_000
-    plan = BackupSchedule(interval_ms=every, offset_ms=offset_ms, keep=keep, bytes_per_second=rate, deletes_excess=yes)
+    plan = BackupSchedule(
+        interval_ms=every,
+        offset_ms=offset_ms,
+        retention=retention or DEFAULT_RETENTION,
+        bytes_per_second=rate,
+        deletes_excess=yes,
+    )
     with suppress(KeyboardInterrupt), interrupt_on_termination():
         for archive, manifest in BackupScheduler(location, target, plan, key_file).run():
             _print_backup("verified", archive, manifest, output)
@@ -228,7 +281,7 @@ def expect(interval: int, target: Target, output: str) -> None:
 @key_file_options
 @output_option
 def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -> None:
-    """List the backups in a location.
+    """List the backups in a location, with their keys.
 
     Reads only their manifests, and needs no cluster.
 
@@ -237,7 +290,9 @@ def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -
     """
     from raftcache.storage.backup.archive import ArchivePermissionError, BackupArchive, BackupKeyMismatch
 
-    documents, rows = [], []
+    if "://" not in location and not os.path.exists(os.path.expanduser(location)):
+        raise CliError(f"the directory {location} does not exist, or is out of reach", code=ExitCode.NOT_FOUND)
+    documents: list[Document] = []
     with _translate_archive_errors():
         for archive in BackupArchive.all_in(location, key_file):
             try:
@@ -246,24 +301,40 @@ def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -
                 state = "needs-key" if error.key_id else "unauthenticated"
                 started, key_id = format_timestamp(error.started_ms, "seconds"), error.key_id or None
                 documents.append({"name": archive.name, "state": state, "started": started, "key_id": key_id})
-                rows.append([archive.name, state, started, *"-----", key_id or "none"])
-                continue
             except (RaftCacheError, ArchivePermissionError) as error:
                 note(str(error))
                 documents.append({"name": archive.name, "state": "unreadable"})
-                rows.append([archive.name, "unreadable", *"-------"])
-                continue
-            documents.append(document := _backup_document(archive, manifest))
-            cells = [document[field] for field in ("name", "state", "started", "cluster", "shards", "records")]
-            cells += [_format_size(document["stored_bytes"]), document["access_control"] or "-"]
-            rows.append([*cells, manifest.key_id or "none"])
+            else:
+                documents.append(_backup_document(archive, manifest))
     if output == JSON:
         write_json("backups", {"backups": documents})
-    elif rows:
-        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE", "AUTH", "ENCRYPTION")
-        click.echo(table(headings, rows, right=("SHARDS", "RECORDS", "SIZE")))
+    elif documents:
+        click.echo(_backup_table(sorted(documents, key=lambda each: each.get("started", "unknown"))))
     else:
         note(f"no backups in {hide_passwords(location)}")
+
+
+def _backup_table(documents: list[Document]) -> str:
+    """Returns one row for each backup. It shows their clusters only if those differ."""
+    has_several = len({each["cluster"] for each in documents if "cluster" in each}) > 1
+    rows = []
+    for each in documents:
+        content = ["", *"----", ""]
+        if "cluster" in each:
+            counts = (each["namespace_keys"] or {}).items()
+            content = [
+                each["cluster"] if has_several else "",
+                each["shards"],
+                _format_size(each["stored_bytes"]),
+                each["access_control"] or "-",
+                f"{int(each['keys']):,}",
+                "; ".join(f"{name} {int(keys):,}" for name, keys in counts if int(keys)),
+            ]
+        rows.append(
+            [each["name"], each["state"], each.get("started", "-"), each.get("key_id", "-") or "none", *content]
+        )
+    headings = ("NAME", "STATE", "STARTED", "ENCRYPTION", "CLUSTER", "SHARDS", "SIZE", "AUTH", "KEYS", "BY NAMESPACE")
+    return table(headings, rows, right=("SHARDS", "SIZE", "KEYS"), optional=("CLUSTER", "BY NAMESPACE"))
 
 
 @backup.command()
@@ -280,20 +351,38 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
     raftcache backup verify ./backups
     """
     from raftcache.cli.backup.restore import verify_backup
+    from raftcache.cli.backup.selection import BackupSelector
 
     with _translate_archive_errors():
-        archive = _find_backup(location, name, key_file, complete=True)
+        archive = BackupSelector(location, name, key_file).select()
         manifest = verify_backup(archive)
     _print_backup("verified", archive, manifest, output)
 
 
 @backup.command()
 @_location_and_name_arguments
-@click.option("--namespace", metavar="NAME", help="Restore only this namespace, into a cluster that is in use.")
-@click.option("--into", metavar="NAME", help="The name that it gets there, which must be free. Default: its own.")
+@click.option(
+    "--namespace",
+    "patterns",
+    metavar="NAME",
+    multiple=True,
+    help="Restore this namespace into a cluster that is in use. Repeat it, or write 'redis-*' for all Redis databases.",
+)
+@click.option(
+    "--before",
+    type=_past_time_ms,
+    metavar="TIME",
+    help="Take the last backup from before this time: 2027-01-31T14:05:00Z, or 20m for 20 minutes ago.",
+)
+@click.option("--into", metavar="NAME", help="Restore the namespace under this name instead.")
+@click.option("--quick", is_flag=True, help="Verify only the files that those namespaces need, while they are read.")
 @click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens. It opens no closed backup.")
+@click.option(
+    "--allow-empty", is_flag=True, help="Restore a whole backup that has no keys, for its users and settings."
+)
 @key_file_options
 @_rate_option("0")
+@yes_option
 @target_options
 @output_option
 def restore(
@@ -301,41 +390,73 @@ def restore(
     location: str,
     name: str | None,
     key_file: "BackupKeyFile | None",
-    namespace: str | None,
+    patterns: tuple[str, ...],
+    before: int | None,
     into: str | None,
+    quick: bool,
     without_users: bool,
+    allow_empty: bool,
     rate: int,
+    yes: bool,
     target: Target,
     output: str,
 ) -> None:
-    """Restore a backup into a new cluster, or one namespace into any.
+    """Restore namespaces in place, or everything into a new cluster.
 
-    With --namespace, the cluster keeps serving. The new namespace appears when all its keys are written, and nothing else changes.
+    NAME defaults to the newest complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
+
+    With --namespace, it undoes a FLUSHALL or a wrong delete while clients stay connected. Each namespace changes to its saved keys in
+    one step. The command asks before it replaces keys, and keeps those under another name.
 
     For a whole backup, create the cluster first, with a shard for each 2 GiB of data. It must hold no keys, which `init --for-restore` ensures. It
-    refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
-    complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
+    refuses clients until the restore is complete; after an interruption run the same command again.
 
-    Users, roles and tokens come back as they were saved, also those that were revoked since. If access control was on, it is on
+    Users, roles and tokens then come back as they were saved, also those that were revoked since. If access control was on, it is on
     before the first key is written. Create the cluster with `init --admin NAME` and restore as that user, who stays as it is.
 
     \b
+    raftcache backup restore ./backups --namespace 'redis-*' --before 20m
+    raftcache backup restore ./backups --namespace sessions --into sessions-yesterday
     raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
-    raftcache backup restore ./backups --namespace sessions --into sessions-yesterday
     """
+    from raftcache.cli.backup.namespace_restore import NamespaceRestorer, matches
+    from raftcache.cli.backup.restore import verify_files
+    from raftcache.cli.backup.selection import BackupSelector
+
+    if name is not None and before is not None:
+        raise click.UsageError("give either NAME or --before")
+    if patterns and allow_empty:
+        raise click.UsageError("--allow-empty is for a whole backup; `raftcache del --all` empties a namespace")
+    if not patterns and (into is not None or quick):
+        raise click.UsageError("--into and --quick need --namespace, which says what to restore")
+    with interrupt_on_termination(), _translate_archive_errors():
+        cluster = 0
+        if patterns:
+            with AdminClient(target) as admin, suppress(PermissionDenied):
+                cluster = admin.cluster().cluster
+        selector = BackupSelector(location, name, key_file, before)
+        archive = selector.select_for_restore(cluster, partial(matches, patterns or ["*"]), strict=bool(patterns))
+        if not patterns:
+            _restore_cluster(archive, target, output, with_users=not without_users, allow_empty=allow_empty, rate=rate)
+            return
+        restorer = NamespaceRestorer(archive, target, yes=yes, bytes_per_second=rate)
+        planned = restorer.plan(patterns, into)
+        if not quick:
+            verify_files(archive, restorer.manifest)
+        _print_restored(archive, (restorer.restore(saved, name) for name, saved in planned.items()), output)
+
+
+def _restore_cluster(
+    archive: "BackupArchive", target: Target, output: str, *, with_users: bool, allow_empty: bool, rate: int
+) -> None:
     from raftcache.cli.backup.restore import restore_backup
 
-    if namespace is not None:
-        _restore_namespace(
-            location, name, key_file, target, namespace=namespace, into=into or namespace, rate=rate, output=output
-        )
-        return
-    if into is not None:
-        raise click.UsageError("--into needs --namespace, which says what to restore")
-    with _translate_archive_errors():
-        archive = _find_backup(location, name, key_file, complete=True)
-        cluster, begun = restore_backup(archive, target, with_users=not without_users, bytes_per_second=rate)
+    manifest = archive.manifest()
+    if manifest.complete and not manifest.key_count and not allow_empty:
+        hint = f"`raftcache backup list {archive.location}` shows the others; --allow-empty restores its users and settings"
+        raise CliError(f"{archive.url} has no keys; nothing was changed", code=ExitCode.NOT_FOUND, hint=hint)
+    cluster, begun = restore_backup(archive, target, with_users=with_users, bytes_per_second=rate)
     revision, switch = str(begun.revision), "on" if begun.access_control else "off"
     text = (
         f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; access control is {switch}"
@@ -344,55 +465,23 @@ def restore(
     show(output, "restore", document, text)
 
 
-def _restore_namespace(
-    location: str,
-    name: str | None,
-    key_file: "BackupKeyFile | None",
-    target: Target,
-    *,
-    namespace: str,
-    into: str,
-    rate: int,
-    output: str,
-) -> None:
-    """Restores `namespace` from the backup `name`, or from the newest one, under the name `into`, and prints the result."""
-    from raftcache.cli.backup.namespace_restore import restore_namespace
-
-    with interrupt_on_termination(), _translate_archive_errors():
-        archive = _find_backup(location, name, key_file, complete=True)
-        keys, expired = restore_namespace(archive, target, name=namespace, into=into, bytes_per_second=rate)
-    text = f"restored {plural(keys, 'key')} of {archive.url} into namespace {into}; {expired:,} had expired"
-    show(output, "namespace-restore", {"name": archive.name, "namespace": into, "keys": keys, "expired": expired}, text)
-
-
-def _find_backup(
-    location: str, name: str | None, key_file: "BackupKeyFile | None", *, complete: bool
-) -> "BackupArchive":
-    """Returns the backup `name` in `location`. Without a name, it returns the newest complete backup, or the newest
-    unfinished one if `complete` is false.
-
-    Raises: `CliError` if there is no such backup, or if the choice would be a guess: the backups come from several
-    clusters, one is dated in the future, or a manifest is unreadable.
-    """
-    from raftcache.storage.backup.archive import BackupArchive
-
-    shown = hide_passwords(location)
-    hint = f"`raftcache backup list {shown}` shows those that exist"
-    if name is not None:
-        if not (archive := BackupArchive(location, name, key_file)).exists():
-            raise CliError(f"there is no backup {archive.url}", code=ExitCode.NOT_FOUND, hint=hint)
-        return archive
-    manifests = read_candidates(location, key_file, lambda manifest: manifest.complete == complete)
-    fitting = list(manifests)
-    if not fitting:
-        raise CliError(f"{shown} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
-    if len({manifests[archive].cluster for archive in fitting}) > 1:
-        raise CliError(f"{shown} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
-    newest = max(fitting, key=lambda archive: manifests[archive].started_ms)
-    if len(fitting) > 1 and manifests[newest].started_ms > SystemClock().wall_ms() + CLOCK_SKEW_MS_MAX:
-        message = f"{newest.url} is dated in the future, so it may not be the newest backup: name one"
-        raise CliError(message, code=ExitCode.USAGE, hint=hint)
-    return newest
+def _print_restored(archive: "BackupArchive", outcomes: Iterator["RestoredNamespace"], output: str) -> None:
+    """Reports each namespace as soon as it is restored. Raises: `CliError` if none had a key to restore."""
+    restored = []
+    for each in outcomes:
+        outcome = (
+            f"is restored, with {plural(each.keys, 'key')}" if each.keys else "is unchanged, for lack of saved keys"
+        )
+        note(f"{each.namespace} {outcome}; {each.expired:,} had expired")
+        if each.replaced:
+            note(
+                f"its replaced keys are in {each.replaced}; once all is well: raftcache namespace drop {each.replaced}"
+            )
+        restored.append(each)
+    if not (keys := sum(each.keys for each in restored)):
+        raise CliError(f"{archive.url} has no key to restore; nothing was changed", code=ExitCode.NOT_FOUND)
+    document = {"name": archive.name, "keys": keys, "namespaces": list(map(asdict, restored))}
+    show(output, "namespace-restore", document, f"restored {plural(keys, 'key')} of {archive.url}")
 
 
 @contextmanager
@@ -415,7 +504,7 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
     document = _backup_document(archive, manifest)
     encryption = f"encrypted with the key {manifest.key_id}" if manifest.key_id else "not encrypted"
     text = (
-        f"{done} {archive.url}: {plural(manifest.key_records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
+        f"{done} {archive.url}: {plural(manifest.key_count, 'key')}, {_format_size(document['plain_bytes'])} compressed to "
         f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
         f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
         f"{plural(document['users'], 'user')}; {encryption}"
@@ -425,11 +514,11 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
 
 def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:
     """Returns a backup's summary as a JSON document. `access_control` is None while the backup is unfinished."""
-    auth = manifest.auth
+    auth, counts = manifest.auth, manifest.key_counts()
     switch = "on" if auth is not None and auth.enabled else "off"
     return {
         "name": archive.name,
-        "state": _state_name(manifest.complete),
+        "state": "complete" if manifest.complete else "unfinished",
         "started": format_timestamp(manifest.started_ms, "seconds"),
         "key_id": manifest.key_id or None,
         "window_ms": manifest.window_ms,
@@ -441,14 +530,11 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
         "users": auth.users if auth else 0,
         "roles": auth.roles if auth else 0,
         "tokens": auth.tokens if auth else 0,
-        "records": str(manifest.key_records),
+        "keys": str(manifest.key_count),
+        "namespace_keys": counts and {name: str(keys) for name, keys in counts.items()},
         "plain_bytes": sum(part.plain_bytes for part in manifest.parts),
         "stored_bytes": sum(part.stored_bytes for part in manifest.parts),
     }
-
-
-def _state_name(complete: bool) -> str:
-    return "complete" if complete else "unfinished"
 
 
 def _format_size(count: int) -> str:

@@ -10,6 +10,6 @@ def report_interval(target: Target, interval_ms: int) -> None:
 
     Raises: `CliError`, `RaftCacheError`.
     """
-    request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms)
+    request = admin_pb2.ReportBackupRequest(interval_ms=interval_ms, undeleted=None if interval_ms else 0)
     with AdminClient(target) as admin:
         admin.call_with_retries(request)

@@ -13,9 +13,7 @@ from raftcache.cli.toolkit.output import JSON, format_timestamp, note, output_op
 from raftcache.clock import SystemClock
 
 if TYPE_CHECKING:
-    from raftcache.storage.backup.archive import BackupArchive
-    from raftcache.storage.backup.keys import BackupKeyFile
-    from raftcache.storage.backup.manifest import BackupManifest
+    pass
 
 KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
 KEY_MISMATCH_HINT = (
@@ -48,33 +46,6 @@ def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
         return function(*args, key_file=BackupKeyFile(Path(key_file)), **options)
 
     return run
-
-
-def read_candidates(
-    location: str, key_file: "BackupKeyFile | None", fits: Callable[["BackupManifest"], bool]
-) -> dict["BackupArchive", "BackupManifest"]:
-    """Returns the backups in `location` whose manifest `fits`, for a caller that takes the newest of them.
-
-    With a key file, plain backups and those of other keys are passed over if they claim to be older than that one. A
-    false claim achieves no more than deleting the backup would. Without a key file, an encrypted backup is never passed
-    over: the user may have forgotten the key, and would get a plain backup that anybody may have written.
-
-    Raises: `BackupKeyMismatch` for a backup that is not passed over, and the errors of `BackupArchive.manifest`.
-    """
-    from raftcache.storage.backup.archive import BackupArchive, BackupKeyMismatch
-
-    found, mismatches = {}, []
-    for archive in BackupArchive.all_in(location, key_file):
-        try:
-            if fits(manifest := archive.manifest()):
-                found[archive] = manifest
-        except BackupKeyMismatch as error:
-            mismatches.append(error)
-    for mismatch in sorted(mismatches, key=lambda each: each.started_ms, reverse=True):
-        if key_file is None or all(each.started_ms <= mismatch.started_ms for each in found.values()):
-            raise mismatch
-        note(f"{mismatch}; it claims to be older, and is passed over")
-    return found
 
 
 @click.command()

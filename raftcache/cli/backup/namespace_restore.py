@@ -1,31 +1,36 @@
-"""Restores one namespace of a backup as a new namespace of a cluster that is in use.
+"""Restores namespaces of a backup into a cluster that is in use, in place or under another name.
 
-    create NEW.restoring-<random> ──► write the keys ──► give it the saved limits ──► rename it to NEW
+    fill NAME.restoring-ID ──► give it its limits ──► in one step: it becomes NAME, and NAME becomes NAME.replaced-ID
 
 Rules of this file:
 - The keys are written as a client writes them, so they get new revisions, and nothing else in the cluster changes.
-- The new name appears last, after the checksums of all that was read have matched. So clients see all keys or none.
+- The name moves last, after the checksums of all that was read have matched. So clients see all restored keys or none.
+- No key is deleted. The replaced namespace is dropped only if it is empty.
+- An existing namespace keeps its kind and settings, because its clients may depend on them.
 - Each attempt has a temporary namespace of its own, so two runs cannot mix their keys.
 - A write to a collection cannot be repeated safely. So if a node fails during one, the restore starts again.
 """
 
 import math
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from typing import NoReturn
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
-from raftcache.cli.backup.restore import change_namespace, complete_manifest, saved_limits
+from raftcache.cli import losses
+from raftcache.cli.backup.restore import change_namespace, complete_manifest, saved_settings
 from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note, printable
+from raftcache.cli.toolkit.options import Target, confirm
+from raftcache.cli.toolkit.output import as_document, note, plural, printable
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.importer import ClusterClock
@@ -34,77 +39,152 @@ from raftcache.cli.transfer.temporary_namespace import create_temporary_namespac
 from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.sync_client import Client
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
-TEMPORARY_MARK = ".restoring-"
+TEMPORARY_MARK, REPLACED_MARK = ".restoring-", ".replaced-"
+_LEFTOVER = re.compile(r".*\.((restoring|replaced|converting)-[0-9a-f]{8}|old)")
 ATTEMPTS_MAX = 3
 """The most attempts to restore a namespace when outages interrupt it. Each attempt may write all keys."""
 OUTAGE_ERRORS = (AmbiguousResult, DeadlineExceeded, OutcomeUnknown, Unavailable)
 """The errors of a write that come from an outage, and not from its key. The restore starts again after them."""
 
 
-def restore_namespace(
-    archive: BackupArchive, target: Target, *, name: str, into: str, bytes_per_second: int = 0
-) -> tuple[int, int]:
-    """Creates the namespace `into` in the cluster `target`, with the keys, the kind and the limits that the namespace
-    `name` has in the backup. Returns the numbers of keys that were restored, and that were left out as expired.
+@dataclass(slots=True)
+class RestoredNamespace:
+    """The outcome of restoring one namespace. If no key was left to restore, it is unchanged."""
 
-    `bytes_per_second` limits the rate at which the backup is read; 0 means no limit.
+    namespace: str
+    keys: int
+    expired: int
+    replaced: str | None = None
+    """The namespace that now holds the replaced keys, if there were any."""
 
-    Raises: `CliError` if `name` is not in the backup or `into` exists; `RaftCacheError`; `OSError`.
+
+def matches(patterns: Sequence[str], name: str) -> bool:
+    """Returns whether one of `patterns` selects a namespace. Wildcards skip what restores and conversions have left."""
+    return name in patterns or (not _LEFTOVER.fullmatch(name) and any(fnmatchcase(name, each) for each in patterns))
+
+
+class NamespaceRestorer:
+    """Restores namespaces of `archive` into the cluster `target`. It asks before it replaces keys, unless `yes` is set.
+
+    `bytes_per_second` limits the rate at which keys are restored; 0 means no limit.
+    Its methods raise `CliError`, `RaftCacheError` and `OSError`.
     """
-    check_name(into)
-    manifest = complete_manifest(archive)
-    saved = next((each for each in manifest.namespaces if each.name == name), None)
-    if saved is None:
-        hint = f"it has {', '.join(each.name for each in manifest.namespaces)}"
-        raise CliError(f"{archive.url} has no namespace {name}", code=ExitCode.NOT_FOUND, hint=hint)
-    shards = list(manifest.shards.values())
-    if is_pinned(saved.number):
-        shards = [shard for shard in shards if shard.head.owns(pinned_slot(saved.number))]
-    records = sum(shard.head.records for shard in shards)
 
-    def write_keys(admin: AdminClient, temporary: str) -> tuple[int, int]:
-        progress = TransferProgress(f"restoring {name}", records, bytes_per_second=bytes_per_second)
-        keys = (key for shard in shards for key in read_namespace(archive, shard, saved.number, progress))
-        with open_client(replace(target, namespace=temporary)) as client:
+    def __init__(self, archive: BackupArchive, target: Target, *, yes: bool, bytes_per_second: int = 0) -> None:
+        self.manifest = complete_manifest(archive)
+        self._archive = archive
+        self._target = target
+        self._yes = yes
+        self._bytes_per_second = bytes_per_second
+        self._confirmed: set[str] = set()
+
+    def plan(self, patterns: Sequence[str], into: str | None) -> dict[str, Namespace]:
+        """Returns the saved namespaces that `patterns` select, by the names that they will get, once the user agrees."""
+        counts = self.manifest.key_counts()
+        with_keys = [each for each in self.manifest.namespaces if counts is None or counts[each.name]]
+        for pattern in patterns:
+            if not any(matches([pattern], each.name) for each in with_keys):
+                message = f"{self._archive.url} has no keys in a namespace {pattern}; nothing was changed"
+                others = ", ".join(each.name for each in with_keys) or "no keys at all"
+                hint = f"it has {others}; `raftcache backup list {self._archive.location}` shows the other backups"
+                raise CliError(message, code=ExitCode.NOT_FOUND, hint=hint)
+        wanted = [each for each in with_keys if matches(patterns, each.name)]
+        if into is not None:
+            check_name(into)
+            if len(wanted) > 1:
+                raise CliError(f"--into takes one namespace, and {len(wanted)} are selected", code=ExitCode.USAGE)
+        planned = {into or each.name: each for each in wanted}
+        with AdminClient(self._target) as admin:
+            existing = _existing(admin)
+        for name, saved in planned.items():
+            if counts is not None:
+                note(f"it has {plural(counts[saved.name], 'key')} for {name}")
+            if name in existing and (settings := saved_settings(saved)) != existing[name].settings:
+                described = ", ".join(f"{field} {value}" for field, value in as_document(settings).items() if value)
+                note(f"{name} keeps its present settings; the backup has {described}")
+        self._confirm([existing[name] for name in planned if name in existing])
+        return planned
+
+    def restore(self, saved: Namespace, name: str) -> RestoredNamespace:
+        """Gives the namespace `name` the keys of `saved`, and no others."""
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            with AdminClient(self._target) as admin, ExitStack() as cleanup:
+                existing = _existing(admin)
+                settings = existing[name].settings if name in existing else saved_settings(saved)
+                pinned = settings.kind == admin_pb2.NAMESPACE_KIND_PINNED
+                temporary = create_temporary_namespace(
+                    admin, name, mark=TEMPORARY_MARK, pinned=pinned, existing=list(existing)
+                )
+                cleanup.callback(drop_temporary_namespace, admin, temporary)
+                try:
+                    restored = RestoredNamespace(name, *self._write_keys(admin, saved, temporary))
+                except OUTAGE_ERRORS as error:
+                    note(f"attempt {attempt} of {ATTEMPTS_MAX} has failed: {error.message}")
+                    continue
+                if restored.keys:
+                    restored.replaced = self._put_in_place(admin, settings, name=name, temporary=temporary)
+                    cleanup.pop_all()
+                return restored
+        hint = "`raftcache status` shows what is wrong"
+        raise CliError(f"{name} is not restored", code=ExitCode.UNAVAILABLE, hint=hint)
+
+    def _write_keys(self, admin: AdminClient, saved: Namespace, temporary: str) -> tuple[int, int]:
+        """Returns how many keys were written, and how many were left out as expired."""
+        shards = list(self.manifest.shards.values())
+        if is_pinned(saved.number):
+            shards = [shard for shard in shards if shard.head.owns(pinned_slot(saved.number))]
+        records = sum(shard.head.records for shard in shards)
+        progress = TransferProgress(f"restoring {saved.name}", records, bytes_per_second=self._bytes_per_second)
+        keys = (key for shard in shards for key in read_namespace(self._archive, shard, saved.number, progress))
+        with open_client(replace(self._target, namespace=temporary)) as client:
             writer = _KeyWriter(client, NamespaceCommands(admin, temporary), progress)
             progress.run([lambda: writer.write(keys)], threads=1)
         return writer.written, writer.expired
 
-    for attempt in range(1, ATTEMPTS_MAX + 1):
-        with AdminClient(target) as admin, ExitStack() as cleanup:
-            temporary = _begin_attempt(admin, saved, into)
-            cleanup.callback(drop_temporary_namespace, admin, temporary)
-            try:
-                counts = write_keys(admin, temporary)
-            except OUTAGE_ERRORS as error:
-                note(f"attempt {attempt} of {ATTEMPTS_MAX} has failed: {error.message}")
-                continue
-            change_namespace(admin, temporary, saved_limits(saved))
-            rename = admin_pb2.RenameNamespaceRequest(name=temporary, new_name=into)
-            admin.call_with_retries(rename)
-            cleanup.pop_all()
-            return counts
-    raise CliError("nothing is restored", code=ExitCode.UNAVAILABLE, hint="`raftcache status` shows what is wrong")
+    def _put_in_place(
+        self, admin: AdminClient, settings: admin_pb2.NamespaceSettings, *, name: str, temporary: str
+    ) -> str | None:
+        """Gives `name` to the namespace `temporary`, and returns `RestoredNamespace.replaced`."""
+        (filled,) = admin.with_retries(lambda: admin.namespaces(temporary))
+        if 0 < settings.bytes_max < filled.used_bytes or 0 < settings.keys_max < filled.keys:
+            outcome = "refuses writes" if settings.eviction == admin_pb2.EVICTION_NONE else "evicts the excess"
+            note(f"the restored keys exceed the limit of {name}, so it {outcome}")
+        # Dividing a quota among the shards takes time, and clients would wait for that if it came with the name.
+        change_namespace(admin, temporary, settings)
+        # Clients may have created or filled the namespace meanwhile.
+        present = [each for each in _existing(admin).values() if each.name == name]
+        self._confirm(present)
+        old_name = REPLACED_MARK.join(temporary.rsplit(TEMPORARY_MARK, 1))
+        # The effect of a write that is retried across this step stays behind, so the restored keys get it at most once.
+        request = admin_pb2.ReplaceNamespaceRequest(
+            name=name, replacement=temporary, replacement_number=filled.number, old_name=old_name, ignore_retries=True
+        )
+        admin.call_with_retries(request)
+        try:
+            # Unlike the statistics, a scan cannot miss the last writes.
+            with open_client(replace(self._target, namespace=old_name)) as client:
+                if list(client.scan(limit=1, keys_only=True)):
+                    return old_name
+            admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=old_name))
+        except (CliError, RaftCacheError) as error:
+            # The restore has succeeded all the same.
+            return None if isinstance(error, NamespaceNotFound) and not present else old_name
+        return None
+
+    def _confirm(self, namespaces: list[admin_pb2.Namespace]) -> None:
+        """Asks once for each of these namespaces that has keys."""
+        asked = [each for each in namespaces if each.name not in self._confirmed and losses.may_hold_keys(each)]
+        confirm("\n".join(map(losses.of_replacement, asked)), yes=self._yes)
+        self._confirmed.update(each.name for each in asked)
 
 
-def _begin_attempt(admin: AdminClient, saved: Namespace, into: str) -> str:
-    """Creates the temporary namespace that one restore attempt writes to, and returns its name. It has no limits, and
-    is pinned if the backup's namespace `saved` is.
-
-    Raises: `CliError` if the target namespace `into` exists.
-    """
-    existing = [each.name for each in admin.namespaces("")]
-    if into in existing:
-        hint = "give --into a name that is not in use; a restore never overwrites keys"
-        raise CliError(f"namespace {into} exists; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
-    return create_temporary_namespace(
-        admin, into, mark=TEMPORARY_MARK, pinned=is_pinned(saved.number), existing=existing
-    )
+def _existing(admin: AdminClient) -> dict[str, admin_pb2.Namespace]:
+    return {each.name: each for each in admin.with_retries(lambda: admin.namespaces(""))}
 
 
 class _KeyWriter:
@@ -146,5 +226,5 @@ def _raise_failure(key: bytes, error: RaftCacheError) -> NoReturn:
     if isinstance(error, OUTAGE_ERRORS):
         raise error
     refusal = to_cli_error(error)
-    message = f"nothing is restored, because the key {printable(key[:80])} was refused: {error.message}"
+    message = f"the namespace is not restored, because the key {printable(key[:80])} was refused: {error.message}"
     raise CliError(message, code=refusal.code, hint=refusal.hint) from error

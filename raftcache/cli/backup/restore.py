@@ -39,7 +39,7 @@ from raftcache.statemachine.model.collection_records import (
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
-from raftcache.statemachine.tables.namespaces import Namespace
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.storage.backup.stream import BLOCK_BYTES, BackupShardHeader, Columns
@@ -297,33 +297,38 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
     for namespace in manifest.namespaces:
         name, slot = namespace.name, pinned_slot(namespace.number) if is_pinned(namespace.number) else None
         if name in slots and slots[name] == slot:
-            unlimited = admin_pb2.NamespaceSettings(bytes_max=0, keys_max=0, eviction=admin_pb2.EVICTION_NONE)
+            unlimited = admin_pb2.NamespaceSettings(
+                bytes_max=0, keys_max=0, eviction=admin_pb2.EVICTION_NONE, default_ttl_ms=0
+            )
             change_namespace(admin, name, unlimited)
             continue
         if name in slots:
             drop = admin_pb2.DropNamespaceRequest(name=name)
             admin.call_with_retries(drop)
         request = admin_pb2.CreateNamespaceRequest(name=name, pinned_slot=slot)
-        request.settings.kind = admin_pb2.NAMESPACE_KIND_SHARDED if slot is None else admin_pb2.NAMESPACE_KIND_PINNED
+        request.settings.kind = saved_settings(namespace).kind
         admin.call_with_retries(request)
 
 
 def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
     """Applies the backup's namespace limits and cluster settings to the new cluster."""
     for namespace in manifest.namespaces:
-        change_namespace(admin, namespace.name, saved_limits(namespace))
+        change_namespace(admin, namespace.name, saved_settings(namespace))
+        if namespace.eviction is not Eviction.NONE and not namespace.is_limited():
+            note(f"{namespace.name} has an eviction policy and no limit, so it evicts when disk or memory runs short")
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
         admin.call_with_retries(request)
 
 
-def saved_limits(namespace: Namespace) -> admin_pb2.NamespaceSettings:
-    """Returns the quotas, the eviction policy and the default TTL of a backup's namespace, as the admin service takes them."""
+def saved_settings(namespace: Namespace) -> admin_pb2.NamespaceSettings:
+    """Returns the settings of a backup's namespace, as the admin service lists them."""
     return admin_pb2.NamespaceSettings(
-        bytes_max=namespace.bytes_max,
-        keys_max=namespace.keys_max,
+        kind=admin_pb2.NAMESPACE_KIND_PINNED if is_pinned(namespace.number) else admin_pb2.NAMESPACE_KIND_SHARDED,
+        bytes_max=None if namespace.bytes_max == UNLIMITED else namespace.bytes_max,
+        keys_max=None if namespace.keys_max == UNLIMITED else namespace.keys_max,
         eviction=admin_pb2.Eviction.Value(f"EVICTION_{namespace.eviction.name}"),
-        default_ttl_ms=namespace.default_ttl_ms,
+        default_ttl_ms=namespace.default_ttl_ms or None,
     )
 
 

@@ -9,12 +9,48 @@ Rules of this file:
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.storage.backup.archive import ArchiveError, ArchivePermissionError, BackupArchive
+from raftcache.storage.backup.archive import ArchiveError, ArchivePermissionError, Backup, BackupArchive
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
+
+_HOUR_MS = 3_600_000
+_FIRST_MONDAY_MS = 4 * 24 * _HOUR_MS
+
+
+class RetentionPolicy(NamedTuple):
+    """Which complete backups are kept: the newest `last`, and the newest one in each of so many hours, days and weeks.
+
+    Periods are in UTC, and count only if they have a backup, so an outage deletes nothing. One backup may satisfy
+    several rules.
+    """
+
+    last: int = 0
+    hourly: int = 0
+    daily: int = 0
+    weekly: int = 0
+
+    def surplus(self, backups: list[Backup]) -> list[Backup]:
+        """Returns those complete ones of `backups` that no rule keeps. Both lists begin with the newest."""
+        complete, kept = [each for each in backups if each.manifest.complete], set[str]()
+        for count, period_ms in zip(self, (1, _HOUR_MS, 24 * _HOUR_MS, 7 * 24 * _HOUR_MS), strict=True):
+            newest: dict[int, str] = {}
+            for archive, manifest in complete:
+                newest.setdefault((manifest.started_ms - _FIRST_MONDAY_MS) // period_ms, archive.name)
+            kept.update(list(newest.values())[:count])
+        return [each for each in complete if each.archive.name not in kept]
+
+    def bulk_deletion(self, backups: list[Backup]) -> str:
+        """Returns a warning if more of `backups` are surplus than a new one can displace, which is one for each rule."""
+        count, total = len(self.surplus(backups)), sum(each.manifest.complete for each in backups)
+        return f"the --keep options delete {count} of {total} backups" if count > sum(map(bool, self)) else ""
+
+
+DEFAULT_RETENTION = RetentionPolicy(last=7, daily=7)
+"""However often backups are made, a mistake can be undone for six days."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -33,36 +69,30 @@ class BackupSeries:
         started = datetime.fromtimestamp(time_ms // 1000, UTC)
         return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}", self.key_file)
 
-    def backups_of(self, cluster: int) -> list[tuple[BackupArchive, BackupManifest]]:
+    def backups_of(self, cluster: int) -> list[Backup]:
         """Returns all backups of a cluster, newest first. One with an unreadable manifest is reported and left out."""
         found = []
         for archive in BackupArchive.all_in(self.location, self.key_file):
             if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
                 try:
-                    found.append((archive, archive.manifest()))
+                    found.append(Backup(archive, archive.manifest()))
                 except (Corruption, UnsupportedVersion, ArchivePermissionError) as error:
                     note(f"{error}; that backup is neither counted nor deleted")
-        own = [(archive, manifest) for archive, manifest in found if manifest.cluster == cluster]
-        return sorted(own, key=lambda backup: backup[1].started_ms, reverse=True)
+        own = [each for each in found if each.manifest.cluster == cluster]
+        return sorted(own, key=lambda each: each.manifest.started_ms, reverse=True)
 
-    def surplus(self, verified: BackupManifest, *, keep: int) -> list[tuple[BackupArchive, BackupManifest]]:
-        """Returns the backups to delete, among those older than `verified`. Only the newest `keep` complete backups
-        stay, counting `verified` itself.
-        """
-        kept, found = 1, []
-        for archive, manifest in self.backups_of(verified.cluster):
-            if manifest.started_ms >= verified.started_ms:
-                continue
-            if manifest.complete and kept < keep:
-                kept += 1
-            else:
-                found.append((archive, manifest))
-        return found
+    def up_to(self, verified: BackupManifest) -> list[Backup]:
+        """Returns the backup `verified` and the older ones of its cluster, newest first."""
+        return [each for each in self.backups_of(verified.cluster) if each.manifest.started_ms <= verified.started_ms]
 
-    def delete_old(self, verified: BackupManifest, *, keep: int) -> bool:
-        """Tries to delete each of the `surplus` backups, and returns whether all of them are gone."""
-        deleted = [try_delete(archive) for archive, _ in self.surplus(verified, keep=keep)]
-        return all(deleted)
+
+def delete_old(backups: list[Backup], policy: RetentionPolicy, *, kept_min: int = 1) -> int:
+    """Deletes the unfinished and the surplus `backups`, but leaves `kept_min` complete ones. Returns how many deletions
+    the store has refused.
+    """
+    unfinished = [each for each in backups if not each.manifest.complete]
+    oldest = policy.surplus(backups)[::-1][: max(0, len(backups) - len(unfinished) - kept_min)]
+    return sum(not try_delete(each.archive) for each in unfinished + oldest)
 
 
 def try_delete(archive: BackupArchive) -> bool:

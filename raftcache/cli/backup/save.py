@@ -67,7 +67,7 @@ def save_backup(
     with AdminClient(target) as admin:
         cluster = admin.cluster()
         # Without the right to save, or without a catalog, stop before anything is written.
-        _read_users_and_libraries(admin)
+        restored_from = admin.call_with_retries(admin_pb2.CopyAuthTableRequest()).restored_from
     if any(finding.code == "restoring" for finding in cluster.findings):
         raise CliError("the cluster cannot be saved until its restore is complete", code=ExitCode.PRECONDITION)
     is_default_rate = bytes_per_second is None
@@ -77,7 +77,9 @@ def save_backup(
         manifest = archive.manifest()
     else:
         now_ms = SystemClock().wall_ms()
-        manifest = archive.begin(cluster=cluster.cluster, settings=dict(cluster.settings), now_ms=now_ms)
+        manifest = archive.begin(
+            cluster=cluster.cluster, settings=dict(cluster.settings), now_ms=now_ms, restored_from=restored_from
+        )
     if manifest.cluster != cluster.cluster:
         message = f"{archive.url} is a backup of cluster {manifest.cluster}, and this is cluster {cluster.cluster}"
         raise CliError(message, code=ExitCode.PRECONDITION)
@@ -129,6 +131,12 @@ def report_success(target: Target, manifest: BackupManifest) -> None:
     request = admin_pb2.ReportBackupRequest(age_ms=max(0, SystemClock().wall_ms() - manifest.started_ms))
     with AdminClient(target, manifest.cluster) as admin:
         admin.call_with_retries(request)
+
+
+def report_undeleted(target: Target, count: int) -> None:
+    """Tells the cluster how many old backups the store has refused to delete. Raises: `CliError`, `RaftCacheError`."""
+    with AdminClient(target) as admin:
+        admin.call_with_retries(admin_pb2.ReportBackupRequest(undeleted=count))
 
 
 def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftcache.cli.backup.interval import report_interval
-from raftcache.cli.backup.retention import BackupSeries, try_delete
-from raftcache.cli.backup.save import report_success, save_backup
+from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old, try_delete
+from raftcache.cli.backup.save import report_success, report_undeleted, save_backup
 from raftcache.cli.signals import sleep
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
@@ -23,9 +23,8 @@ from raftcache.cli.toolkit.output import note
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import RaftCacheError
-from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
 from raftcache.storage.backup.keys import BackupKeyFile
-from raftcache.storage.backup.manifest import BackupManifest
 
 NAME_PREFIX = "scheduled-"
 RETRY_SECONDS_MIN = 2.0
@@ -42,13 +41,11 @@ class BackupSchedule:
     interval_ms: int
     offset_ms: int
     """The schedule's origin in Unix milliseconds: backups are due at `offset_ms + n * interval_ms`."""
-    keep: int
+    retention: RetentionPolicy
     bytes_per_second: int | None
     """The rate limit of a backup: 0 for no limit, or None for the default, which depends on the number of nodes."""
     deletes_excess: bool = False
-    """Whether the scheduler may prune to `keep` backups if it finds more than `keep + 1` at startup (`--yes`). If
-    False, it keeps as many as it found.
-    """
+    """Whether the user has confirmed a `bulk_deletion`. If not, the scheduler keeps as many backups as it found."""
 
     def period_of(self, time_ms: int) -> range:
         """Returns the *period* that contains `time_ms`: from one scheduled backup to the next, in Unix milliseconds."""
@@ -69,10 +66,10 @@ class BackupScheduler:
         self._target = target
         self._schedule = schedule
         self._clock = SystemClock()
-        self._found: int | None = None
-        """The number of complete backups that the scheduler found at its start."""
+        self._found: list[Backup] | None = None
+        """The complete backups that the scheduler found at its start."""
 
-    def run(self) -> Iterator[tuple[BackupArchive, BackupManifest]]:
+    def run(self) -> Iterator[Backup]:
         """Makes the backups, and yields each one once it is verified. It sleeps in between, and never ends."""
         retry_seconds = RETRY_SECONDS_MIN
         while True:
@@ -83,12 +80,12 @@ class BackupScheduler:
                 sleep(retry_seconds)
                 retry_seconds = min(2 * retry_seconds, RETRY_SECONDS_MAX)
                 continue
-            yield archive, manifest
+            yield Backup(archive, manifest)
             retry_seconds, period = RETRY_SECONDS_MIN, self._schedule.period_of(manifest.started_ms)
             while (now_ms := self._clock.wall_ms()) in period:
                 sleep(min((period.stop - now_ms) / 1000, CLOCK_CHECK_SECONDS))
 
-    def back_up(self) -> tuple[BackupArchive, BackupManifest]:
+    def back_up(self) -> Backup:
         """Makes sure that the current period has a verified backup, and returns it. A new backup that is damaged is
         deleted, so the next call starts anew. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
         """
@@ -99,13 +96,12 @@ class BackupScheduler:
             save_backup(archive, self._target, resume=exists, verify=True, bytes_per_second=rate)
         manifest = archive.manifest()
         report_success(self._target, manifest)
-        keep, found = self._schedule.keep, self._found or 0
-        # A scheduler that is killed before it deletes leaves one backup too many.
-        if found > keep + 1 and not self._schedule.deletes_excess:
-            note(f"--keep {keep} would delete {found - keep} of {found} backups; {found} are kept until you add --yes")
-            keep = found
-        self._series.delete_old(manifest, keep=keep)
-        return archive, manifest
+        policy, found, kept_min = self._schedule.retention, self._found or [], 1
+        if (warning := policy.bulk_deletion(found)) and not self._schedule.deletes_excess:
+            note(f"{warning}; {len(found)} are kept until you add --yes")
+            kept_min = len(found)
+        report_undeleted(self._target, delete_old(self._series.up_to(manifest), policy, kept_min=kept_min))
+        return Backup(archive, manifest)
 
     def _choose_archive(self) -> BackupArchive:
         """Returns the backup that began in the schedule's current period, or else the archive for a new one. Earlier
@@ -116,7 +112,7 @@ class BackupScheduler:
         now_ms = self._clock.wall_ms()
         backups = self._series.backups_of(cluster)
         if self._found is None:
-            self._found = sum(manifest.complete for _, manifest in backups)
+            self._found = [each for each in backups if each.manifest.complete]
         for archive, manifest in backups:
             if manifest.started_ms in self._schedule.period_of(now_ms):
                 return archive

@@ -250,7 +250,7 @@ def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
         eviction=admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
     )
     hidden = COUNTS if found.statistics_hidden else ()
-    return as_document(found, counts=True, nullable=hidden, omit=("settings", "version")) | settings
+    return as_document(found, counts=True, nullable=hidden, omit=("settings", "version", "number")) | settings
 
 
 def _overview_table(documents: list[dict[str, Any]]) -> str:

@@ -66,7 +66,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
                 replacement=temporary,
                 old_name=old,
                 if_version=original.version,
-                if_replacement_version=filled.version,
+                replacement_number=filled.number,
                 ignore_retries=ignore_retries,
             )
             done = _replace_when_safe(admin, request)

@@ -55,9 +55,9 @@ from raftcache.statemachine.operations import (
     InternalResult,
     KeyCountResult,
     Operation,
-    Scan,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
+from raftcache.statemachine.operations.ranges.scan import read_barrier
 
 REQUEST_TIMEOUT_NS: Final = 10_000 * NS_PER_MS
 """The timeout of one read or write for a backup or restore. A client's call without a deadline gets the same."""
@@ -137,11 +137,15 @@ class BackupAdmin:
         table = replace(metadata.auth, enabled=metadata.auth.enabled or always_enabled)
         return table, list(metadata.libraries.values())
 
-    async def report(self, *, age_ms: int | None, interval_ms: int | None) -> None:
+    def restored_from(self) -> int:
+        """Returns `BackupStatus.restored_from`."""
+        return self._node.require_engine().metadata.backup_status.restored_from
+
+    async def report(self, *, age_ms: int | None, interval_ms: int | None, undeleted: int | None) -> None:
         """Updates the backup status in the cluster metadata.
 
         `age_ms` says how long ago a successful backup began. `interval_ms` says how often backups are expected; 0 means
-        never. An argument of None leaves its part of the status unchanged.
+        never. `undeleted` counts old backups that are left. An argument of None changes nothing.
 
         Raises: `InvalidRequest` for a bad interval; `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """
@@ -153,6 +157,8 @@ class BackupAdmin:
                 status = status.with_interval(interval_ms, now_ms=now_ms)
             if age_ms is not None:
                 status = status.with_success(age_ms=age_ms, now_ms=now_ms)
+            if undeleted is not None:
+                status = replace(status, undeleted=undeleted)
             return metadata if status == metadata.backup_status else replace(metadata, backup_status=status)
 
         await self._peers.update_metadata(with_report)
@@ -308,7 +314,7 @@ class BackupAdmin:
 
     async def _read_barrier(self, shard: ShardId) -> Reply:
         """Makes a minimal linearizable read, whose `index` covers every write that was acknowledged before."""
-        return await self._submit(shard, Scan(b"", b"\0", limit=1, bytes_max=1))
+        return await self._submit(shard, read_barrier())
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:
         """Runs an internal operation on a whole shard, and returns the reply. An error in the reply is raised."""
@@ -322,7 +328,7 @@ class BackupAdmin:
 
 _NEW_CLUSTER_ADVICE: Final = (
     "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`. "
-    "With `--namespace NAME --into NEW`, one namespace is restored into this cluster"
+    "With `--namespace NAME`, namespaces are restored into this cluster; see `raftcache help undo`"
 )
 
 
@@ -370,7 +376,8 @@ def _with_restore_stage(backup: int, stage: RestoreStage, now_ms: int, metadata:
         return metadata
     job = replace(job, spec=structs.replace(old, stage=stage))
     if stage is RestoreStage.DONE:
-        return metadata.with_job(job.with_end(JobState.DONE, now_ms))
+        status = replace(metadata.backup_status, restored_from=backup)
+        return replace(metadata, backup_status=status).with_job(job.with_end(JobState.DONE, now_ms))
     step = "send the keys" if stage is RestoreStage.LOADING else "open the shards"
     return metadata.with_job(
         job.with_progress(now_ms, left=RestoreStage.DONE - stage, waits_for=f"`raftcache backup restore` to {step}")

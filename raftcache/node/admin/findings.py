@@ -41,6 +41,7 @@ NOTICES: Final = {
     "disk_outpaced": "nothing, if that disk is meant to be slower; see `raftcache help slow-disk`",
     "certificate_expires": "renew it; see `raftcache help certificates`",
     "backup_overdue": "read the output of `raftcache backup schedule`, or start it; if you have ended it on purpose: `raftcache backup expect never`",
+    "backups_undeleted": "read the output of `raftcache backup schedule`, and give it the right to delete before the store is full",
     "not_healing": "see `raftcache help membership`",
     "not_splitting": "see `raftcache help splitting`",
     "labels_missing": "`raftcache node label` sets it; see `raftcache help membership`",

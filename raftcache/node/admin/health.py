@@ -338,7 +338,9 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
 
 
 def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:
-    """Yields a notice if the cluster expects regular backups, and the next one is overdue at the time `now_ms`."""
+    """Yields notices if the next backup is overdue at the time `now_ms`, or old ones cannot be deleted."""
+    if backups.undeleted:
+        yield Finding("backups_undeleted", f"the store refuses to delete old backups: {backups.undeleted}")
     if 0 < backups.deadline_ms < now_ms:
         last = f"the last good one is {(now_ms - backups.last_success_ms) / 3_600_000:.1f} hours old"
         expected = f"a backup is expected every {format_duration(backups.interval_ms, unit='ms')}"

@@ -3,7 +3,7 @@
 A change is made once it is in the cluster metadata. The call then waits until the shards and the responding nodes have
 it, so that a script can use a namespace in its next line. No guarantee rests on that wait.
 
-A change that takes a name away from a namespace (drop, rename, replace) has two phases, because the name's next owner
+A change that takes a name away from a namespace (a drop or a replacement) has two phases, because the name's next owner
 may lie in other shards:
 
     suspend it ──► all its shards refuse requests ──► make the change, if the suspension still holds
@@ -107,47 +107,43 @@ class NamespaceAdmin:
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}", dropped=namespace)
 
-    async def rename(self, name: str, *, new_name: str) -> str:
-        """Renames a namespace.
-
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `new_name` is taken; `Unavailable` if a
-        shard has no leader.
-        """
-        listed = await self._update_names(name, lambda old: old.with_renamed(name, new_name=new_name))
-        return await self._wait_until_propagated(listed, new_name, f"namespace {name} is called {new_name} now")
-
     async def replace(
         self,
         name: str,
         *,
         replacement: str,
         old_name: str,
-        if_versions: dict[str, str] | None = None,
+        replacement_number: int | None = None,
+        if_version: str = "",
         ignore_retries: bool = False,
     ) -> str:
-        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. `if_versions`
-        maps names of namespaces to their expected `NamespaceInfo.version`.
+        """Carries out `NamespaceList.with_replaced`. `if_version` is the expected `NamespaceInfo.version` of `name`.
 
-        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken, or if a namespace in
-        `if_versions` has another version or a held lock; `RetriesPending`, unless `ignore_retries`; `Unavailable` if a
-        shard has no leader.
+        Raises: what that raises; with `if_version`, `PreconditionFailed` for another version or a held lock;
+        `RetriesPending`, unless `ignore_retries`; `Unavailable` if a shard has no leader.
         """
 
+        def change(old: NamespaceList) -> NamespaceList:
+            if if_version:
+                old.named(name)  # A conversion must not bring a dropped namespace back.
+            return old.with_replaced(
+                name, replacement=replacement, old_name=old_name, replacement_number=replacement_number
+            )
+
         def check(namespace: Namespace, parts: list[SuspendedPart]) -> None:
-            if if_versions and namespace.name in if_versions:
-                _check_unused(namespace, if_versions[namespace.name], parts)
+            if namespace.name != name:
+                return
+            if if_version:
+                _check_unused(namespace, if_version, parts)
             wait_ms = max([part.retryable_for_ms for part in parts], default=0)
-            if wait_ms and namespace.name == name and not ignore_retries:
+            if wait_ms and not ignore_retries:
                 message = f"for {wait_ms // 1000 + 1} s more, a client may retry a write to {namespace.name}"
                 raise RetriesPending(f"{message}, which would apply a second time", metadata={"wait_ms": str(wait_ms)})
 
-        listed = await self._update_names(
-            name, lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name), check
-        )
+        listed = await self._update_names(name, change, check)
         kind = kind_of(listed.named(name).number)
-        return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
-        )
+        earlier = f", and the earlier one is {old_name}" if old_name in listed.by_name else ""
+        return await self._wait_until_propagated(listed, name, f"namespace {name} is {kind} now{earlier}")
 
     async def _update_names(
         self,
@@ -155,7 +151,7 @@ class NamespaceAdmin:
         change: Callable[[NamespaceList], NamespaceList],
         check: Callable[[Namespace, list[SuspendedPart]], None] = lambda *_: None,
     ) -> NamespaceList:
-        """Applies a `change` that drops, renames or replaces the namespace `name`, and returns the new list.
+        """Applies a `change` that drops or replaces the namespace `name`, and returns the new list.
 
         It first suspends the affected namespaces, and waits until their shards know that. `check` then gets each of
         them with its state in each shard, and may refuse the change by raising an error.
@@ -169,7 +165,9 @@ class NamespaceAdmin:
         def change_if_suspended(token_floor: int, old: NamespaceList) -> NamespaceList:
             new = change(old)
             if any((each.number, each.suspended_epoch) not in suspensions for each in old.losing_names_in(new)):
-                raise Unavailable(f"namespace {name} was flushed or resumed meanwhile; nothing was changed: try again")
+                raise Unavailable(
+                    f"namespace {name} was created, flushed or resumed meanwhile; nothing was changed: try again"
+                )
             return old if new is old else replace(new, token_floor=max(old.token_floor, token_floor))
 
         try:

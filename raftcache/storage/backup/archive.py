@@ -28,6 +28,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
+from typing import NamedTuple
 
 from fsspec import AbstractFileSystem
 from fsspec.core import url_to_fs
@@ -108,7 +109,7 @@ class BackupArchive:
         """
         with _as_archive_error(location):
             files, root = url_to_fs(location, use_listings_cache=False)
-            paths = files.ls(root, detail=False) if _may_exist(files, root) else []
+            paths = _list_location(files, root)
             # Only root may read the lost+found of a volume.
             paths = [path for path in paths if Path(path).name != "lost+found"]
             names = [Path(path).name for path in paths if _may_exist(files, f"{path}/{MANIFEST}")]
@@ -124,14 +125,20 @@ class BackupArchive:
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
-    def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> BackupManifest:
+    def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int, restored_from: int = 0) -> BackupManifest:
         """Starts a new backup by storing a manifest without shards, and returns it.
 
         Raises: `PreconditionFailed` if the name is taken.
         """
         if self.exists():
             raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
-        manifest = BackupManifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
+        manifest = BackupManifest(
+            id=secrets.randbits(62) + 1,
+            cluster=cluster,
+            settings=settings,
+            started_ms=now_ms,
+            restored_from=restored_from,
+        )
         manifest.key_id = "" if self._key is None else self._key.id
         self._write_manifest(manifest)
         return manifest
@@ -348,6 +355,13 @@ class BackupArchive:
                 self._files.pipe_file(f"{self._directory}/{file}", data)
 
 
+class Backup(NamedTuple):
+    """A stored backup with its manifest."""
+
+    archive: BackupArchive
+    manifest: BackupManifest
+
+
 def _exists(files: AbstractFileSystem, path: str) -> bool:
     """Returns whether `path` exists. Unlike fsspec, it raises `OSError` if a local path cannot be examined."""
     if not isinstance(files, LocalFileSystem):
@@ -356,6 +370,16 @@ def _exists(files: AbstractFileSystem, path: str) -> bool:
         os.stat(path)
         return True
     return False
+
+
+def _list_location(files: AbstractFileSystem, root: str) -> list[str]:
+    """Returns the paths in `root`, which may not exist before the first backup. Raises: `OSError` if its bucket is missing."""
+    try:
+        return list(files.ls(root, detail=False))
+    except FileNotFoundError:
+        if (bucket := root.partition("/")[0]) and not files.exists(bucket):
+            raise FileNotFoundError(f"the bucket {bucket} does not exist") from None
+        return []
 
 
 def _may_exist(files: AbstractFileSystem, path: str) -> bool:

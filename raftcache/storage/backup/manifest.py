@@ -93,6 +93,8 @@ class BackupManifest:
     """The function libraries as JSON (`SAVED_LIBRARIES`), or "" for none. They are from the same moment as the users."""
     key_id: str = ""
     """The id of the key that encrypts all files of the backup, or "" if the backup is plain."""
+    restored_from: int = 0
+    """The id of the backup from which the cluster was restored, or 0."""
 
     @property
     def parts(self) -> list[BackupPart]:
@@ -105,10 +107,10 @@ class BackupManifest:
         return sum(part.records for part in self.parts)
 
     @property
-    def key_records(self) -> int:
-        """The number of saved keys, and of the internal records of leases, locks and fences. A collection counts once.
-        In an unfinished backup it may be too low.
-        """
+    def key_count(self) -> int:
+        """The number of saved keys. In a backup of release 0.3 or 0.4, it includes leases, locks and fences."""
+        if (counts := self.key_counts()) is not None:
+            return sum(counts.values())
         return sum(
             max(0, sum(part.records for part in shard.parts) - shard.head.page_records)
             for shard in self.shards.values()
@@ -149,6 +151,13 @@ class BackupManifest:
         """
         heads = [shard.head for shard in self.shards.values()]
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
+
+    def key_counts(self) -> dict[str, int] | None:
+        """Returns the number of keys in each namespace, by its name, or None for a backup of release 0.3 or 0.4."""
+        counts = [shard.head.keys for shard in self.shards.values() if shard.head.keys is not None]
+        if len(counts) < len(self.shards):
+            return None
+        return {each.name: sum(keys.get(each.number, 0) for keys in counts) for each in self.namespaces}
 
     def copied_before_rename(self) -> dict[int, list[str]]:
         """Returns the shards that were copied before a namespace was renamed, each with those namespaces' new names.

@@ -70,6 +70,8 @@ class BackupShardHeader:
     namespaces: list[Namespace]
     page_records: int = 0
     """How many of the `records` are pages of collections, or lists of unused pages."""
+    keys: dict[int, int] | None = None
+    """The number of keys in each namespace that has any, by its number. Backups of 0.3 and 0.4 do not say."""
 
     def wall_clock_expiry(self, expiry_ms: int) -> int:
         """Converts the expiry of a saved key from shard time to milliseconds since 1970. In both, 0 means never."""
@@ -97,6 +99,7 @@ class BackupShardHeader:
             namespaces_epoch=namespaces.allocation.epoch,
             namespaces=[share.namespace for share in namespaces.allocation.shares],
             page_records=inventory.page_records(),
+            keys={number: used.keys for number, used in inventory.usage.items() if number in namespaces.shares},
         )
 
 

@@ -58,7 +58,7 @@ def test_collections_survive_an_interrupted_restore(
     keys are counted.
     """
     save(tmp_path, kind, monkeypatch)
-    assert "6 records" in run("backup", "verify", str(tmp_path)).stdout
+    assert "5 keys" in run("backup", "verify", str(tmp_path)).stdout
     new = RedisServers(1, shards=3, limits=SMALL, settings=replace(LONG_DEADLINE, deadline_ms=200))
     clock, wire = new.nodes[1].clock, new.connect(new.nodes[1])
     clock.advance_ns(30 * 10**9)
@@ -150,5 +150,5 @@ def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, mon
     serve_admin_calls(old, monkeypatch, lambda _: None)
     assert 0 == run("backup", "save", str(tmp_path)).exit_code
     serve_admin_calls(new, monkeypatch, lambda _: None)
-    assert 0 == run("backup", "restore", str(tmp_path)).exit_code
+    assert 0 == run("backup", "restore", str(tmp_path), "--allow-empty").exit_code
     assert b"\xff" == new.connect(new.nodes[1]).call("FCALL f 0")

@@ -14,7 +14,7 @@ import pytest
 
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.keys import KEY_FILE_VARIABLE
-from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup.archive import BackupArchive
@@ -175,7 +175,7 @@ def test_retention_follows_a_rotation_and_counts_only_authentic_backups(run: Run
     rotated = json.loads(run("backup", "keygen", str(KEY), "--rotate", "-o", "json").stdout)
     newest = fill(series.archive_at(5000), 5000)
     assert (newest.key_id, [key_id]) == (rotated["key_id"], rotated["older_key_ids"])
-    assert series.delete_old(newest, keep=2)
+    assert 0 == delete_old(series.up_to(newest), RetentionPolicy(2))
     assert names[1:] == sorted(path.name for path in Path("store").iterdir())
     assert key_id in run("backup", "verify", "store", names[1], "--key-file", str(KEY)).stdout
 

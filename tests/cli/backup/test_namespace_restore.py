@@ -132,7 +132,7 @@ def test_collections_come_back_whole(cluster: Cluster, name: str) -> None:
 def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: Path) -> None:
     """A wrong hash of a shard is noticed only after its keys are read."""
     before = namespaces(cluster)
-    assert "never overwrites" in restore(cluster, "hot", "queue", ExitCode.PRECONDITION)
+    assert "add --yes" in restore(cluster, "hot", "queue", ExitCode.PRECONDITION)
     assert "it has default, " in restore(cluster, "cold", "other", ExitCode.NOT_FOUND)
     assert "a-z" in restore(cluster, "hot", "Other", ExitCode.USAGE)
     damaged = changed_backup(cluster, tmp_path / "b", "state_hash", 1)
@@ -202,10 +202,15 @@ def test_a_damaged_save_is_never_the_newest_backup(
 
 @pytest.mark.slow
 def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Redis client creates a database with its first write, which the restore must not replace."""
-    before, request = namespaces(cluster), admin_pb2.CreateNamespaceRequest(name="redis-9")
-    stub = cluster.admin(cluster.nodes[0])
-    monkeypatch.setattr(namespace_restore, "change_namespace", lambda *_: stub.CreateNamespace(request))
-    assert "redis-9 exists" in restore(cluster, "hot", "redis-9", ExitCode.PRECONDITION)
+    """A Redis client creates a database with its first write, which the restore must not replace unasked."""
+
+    def write(*_: object) -> None:
+        cluster.admin(cluster.nodes[0]).CreateNamespace(admin_pb2.CreateNamespaceRequest(name="redis-9"))
+        with Client(cluster.endpoints, timeout=60, namespace="redis-9") as client:
+            client.put("first", b"mine")
+
+    before = namespaces(cluster)
+    monkeypatch.setattr(namespace_restore, "change_namespace", write)
+    assert "replaces namespace redis-9" in restore(cluster, "hot", "redis-9", ExitCode.PRECONDITION)
     assert {*before, "redis-9"} == set(namespaces(cluster))
-    assert {} == exported(cluster, "redis-9")
+    assert "mine" == command(cluster, "get", "first", "--namespace", "redis-9").stdout.strip()

@@ -15,14 +15,14 @@ from fsspec.implementations.local import LocalFileSystem
 
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import schedule
-from raftcache.cli.backup.retention import BackupSeries
+from raftcache.cli.backup.retention import DEFAULT_RETENTION, BackupSeries, RetentionPolicy, delete_old
 from raftcache.cli.backup.save import finish_verified
 from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import Target
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.operations import Put
-from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
 from raftcache.storage.backup.manifest import BackupSource
 from raftcache.storage.backup.stream import blocks_of, pack
 from tests.framework.cli.shell import Run
@@ -37,17 +37,21 @@ class ScheduledCluster:
     def __init__(self, location: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.location, self.cluster, self.now_ms = location, 1, 12 * HOUR
         self.reported_hours: list[int] = []
+        self.undeleted: list[int] = []
         self.during_save: Callable[[BackupArchive], None] = lambda _: None
         for name, replacement in {
             "AdminClient": lambda _: nullcontext(SimpleNamespace(cluster=lambda: self)),
             "SystemClock": lambda: SimpleNamespace(wall_ms=lambda: self.now_ms),
             "sleep": self.sleep,
             "save_backup": self.save,
+            "report_undeleted": lambda _, count: self.undeleted.append(count),
             "report_interval": lambda *_: None,
             "report_success": lambda _, manifest: self.reported_hours.append(manifest.started_ms // HOUR),
         }.items():
             monkeypatch.setattr(schedule, name, replacement)
-        plan = BackupSchedule(interval_ms=24 * HOUR, offset_ms=3 * HOUR, keep=2, bytes_per_second=0)
+        plan = BackupSchedule(
+            interval_ms=24 * HOUR, offset_ms=3 * HOUR, retention=RetentionPolicy(2), bytes_per_second=0
+        )
         self.scheduler = BackupScheduler(str(location), Target((), "the test", timeout=1.0), plan)
 
     def sleep(self, seconds: float) -> None:
@@ -155,7 +159,7 @@ def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
     nightly.cluster = 2
     nightly.save(BackupArchive(str(nightly.location), "scheduled-24h-19700102T030000Z-by-hand"))
     nightly.save(BackupSeries(str(nightly.location)).archive_at(nightly.now_ms))
-    hourly = BackupSchedule(interval_ms=HOUR, offset_ms=0, keep=1, bytes_per_second=0)
+    hourly = BackupSchedule(interval_ms=HOUR, offset_ms=0, retention=RetentionPolicy(1), bytes_per_second=0)
     nightly.sleep(1)
     BackupScheduler(str(nightly.location), Target((), "the test", timeout=1.0), hourly).back_up()
     others = nightly.stored()
@@ -171,7 +175,7 @@ def test_an_unfinished_backup_does_not_count_as_kept(nightly: ScheduledCluster) 
     unfinished.begin(cluster=nightly.cluster, settings={}, now_ms=13 * HOUR)
     nightly.sleep(7200)
     nightly.save(new)
-    assert series.delete_old(new.manifest(), keep=2)
+    assert 0 == delete_old(series.up_to(new.manifest()), RetentionPolicy(2))
     assert [old.name, new.name] == nightly.stored()
 
 
@@ -203,6 +207,7 @@ def test_a_store_that_refuses_deletions_still_gets_backups(
             nightly.scheduler.back_up()
             nightly.sleep(24 * 3600)
     nightly.run(1)
+    assert [0, 0, 1, 2, 0] == nightly.undeleted
     assert [12, 36, 60, 84, 108] == nightly.reported_hours
     assert ["04T120000Z", "05T120000Z"] == nightly.stored()
 
@@ -283,3 +288,36 @@ def test_a_lower_keep_needs_yes(
     told = [run(*command, "--keep=1", *options).stderr for _ in range(2)]
     assert (expected, "05T120000Z") == (len(nightly.stored()), nightly.stored()[-1])
     assert (not options) == ("3 of 4 backups" in told[1])
+
+
+def hours_kept(policy: RetentionPolicy, hours: list[int]) -> list[int]:
+    """Applies `policy` after each backup, none of which may need a confirmation. Hour 96 begins a Monday."""
+    stored: list[Backup] = []
+    for hour in hours:
+        stored.insert(0, Backup(SimpleNamespace(name=hour), SimpleNamespace(complete=True, started_ms=hour * HOUR)))
+        assert not policy.bulk_deletion(stored)
+        surplus = policy.surplus(stored)
+        stored = [each for each in stored if each not in surplus]
+    return [each.archive.name for each in stored]
+
+
+@pytest.mark.parametrize(
+    ("policy", "hours", "expected"),
+    [
+        (RetentionPolicy(hourly=3, daily=3, weekly=3), [*range(510)], [509, 508, 507, 503, 479, 431, 263]),
+        (RetentionPolicy(daily=3), [1, 2, 30, 5000], [5000, 30, 2]),
+        (RetentionPolicy(last=2, weekly=2), [94, 95, 96, 97, 98], [98, 97, 95]),
+        (DEFAULT_RETENTION, [*range(180)], [*range(179, 172, -1), 167, 143, 119, 95, 71, 47]),
+    ],
+)
+def test_the_last_backup_of_each_period_is_kept(policy: RetentionPolicy, hours: list[int], expected: list[int]) -> None:
+    """Frequent backups displace no daily one, and periods without a backup do not count."""
+    assert expected == hours_kept(policy, hours)
+
+
+@pytest.mark.parametrize("period", ["hourly", "daily", "weekly"])
+def test_each_keep_option_reaches_the_policy(run: Run, monkeypatch: pytest.MonkeyPatch, period: str) -> None:
+    """With one of them, the default does not apply."""
+    monkeypatch.setattr(schedule, "BackupScheduler", scheduler := Mock(side_effect=KeyboardInterrupt))
+    run("backup", "schedule", "backups", f"--keep-{period}=3", "--endpoints=127.0.0.1:1")
+    assert RetentionPolicy(**{period: 3}) == scheduler.call_args.args[2].retention

@@ -18,7 +18,6 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache import Client, ConditionFailed, WrongType, cached, ops, when
-from raftcache.catalog.namespaces import NamespaceChange, initial_namespaces
 from raftcache.cli import main
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
@@ -33,7 +32,6 @@ from raftcache.errors import (
     InvalidRequest,
     NamespaceNotFound,
     OutcomeUnknown,
-    PreconditionFailed,
 )
 from raftcache.gateway.grpc.kv.service import SERVICE
 from raftcache.statemachine.model.slots import slot_of
@@ -382,20 +380,6 @@ def test_a_conversion_stops_before_its_copy_makes_the_cache_evict(
     assert "disk of n1" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     described = space.described()
     assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
-
-
-def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:
-    """The default namespace keeps its name, too."""
-    listed = initial_namespaces()
-    for name in "abc":
-        listed = listed.with_new(name, NamespaceChange())
-    replaced = listed.with_replaced("a", replacement="b", old_name="old")
-    assert [listed.named(name).number for name in "ba"] == [replaced.named(name).number for name in ("a", "old")]
-    assert replaced is replaced.with_replaced("a", replacement="b", old_name="old")
-    with pytest.raises(PreconditionFailed):
-        listed.with_replaced("a", replacement="b", old_name="c")
-    with pytest.raises(InvalidRequest):
-        listed.with_replaced("default", replacement="b", old_name="old")
 
 
 def output_of(endpoints: str, *words: str, stdin: str | bytes = "") -> str:

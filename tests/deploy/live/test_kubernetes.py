@@ -119,7 +119,7 @@ def test_the_chart_goes_from_install_to_restore(sandbox: Sandbox, release: HelmR
 
 
 def test_django_and_celery_work_by_the_guide(sandbox: Sandbox, release: HelmRelease) -> None:
-    """They outlive a killed pod, their hits are counted, and their cache comes back from a scheduled backup in S3."""
+    """They outlive a killed pod, their hits are counted, and a FLUSHALL is undone from a scheduled backup in S3."""
     _, secret, values = guide("Back up")
     backup = yaml.safe_load(values)["backup"] | {"every": "1m", "keep": 100}
     backup["s3"]["endpoint"] = start_s3(sandbox, "backups")["AWS_ENDPOINT_URL"]
@@ -146,8 +146,12 @@ def test_django_and_celery_work_by_the_guide(sandbox: Sandbox, release: HelmRele
     sandbox.run(f"{python} -c '{PING_THROUGH_SENTINEL}'")
 
     sandbox.wait_for(f"[ $({count_backups}) -ge {before + 2} ]")
-    sandbox.run(guide("Restore one database")[0].replace("/backups", backup["s3"]["url"]))
-    assert ":1:greeting" in sandbox.run("raftcache scan --namespace redis-2 --prefix :1: -o json --timeout 60s")
+    look, restore = (block.replace("/backups", backup["s3"]["url"]) for block in guide("Undo a mistake"))
+    sandbox.run(f"{python} -c 'from tasks import *; cache._cache.get_client().flushall()'")
+    assert "None\n" == sandbox.run(f"""{python} -c 'from tasks import *; print(cache.get("greeting"))'""")
+    (time,) = set(re.findall(r"restore_before=(\S+)", sandbox.run(look)))
+    sandbox.run(restore.replace("TIME", time))
+    assert "hello\n" == sandbox.run(read_in_worker)
 
 
 def test_shrinking_moves_the_data_or_fails(sandbox: Sandbox, release: HelmRelease) -> None:

@@ -217,7 +217,6 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/CreateNamespace": {"name": "costs"},
     "AdminService/ChangeNamespace": {"name": "costs", "settings": {"keys_max": 10}},
     "AdminService/DropNamespace": {"name": "absent"},
-    "AdminService/RenameNamespace": {"name": "absent", "new_name": "new"},
     "AdminService/ReplaceNamespace": {"name": "absent", "replacement": "new", "old_name": "old"},
     "AdminService/RunRedisCommands": {
         "commands": [

@@ -131,6 +131,9 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
         rc.delete("key:1")
         assert "already" in command(new, "backup", "restore", tmp_path / "b", code=ExitCode.PRECONDITION)
         assert rc.get("key:1") is None
+        assert 1 == new.nodes[0].metric("raftcache_backup_unconfigured")
+        command(new, "backup", "save", tmp_path / "b", "successor")
+        assert "/successor:" in command(None, "backup", "verify", tmp_path / "b")
 
 
 @pytest.mark.slow
@@ -151,7 +154,10 @@ def test_the_scheduler_saves_deletes_and_tells_the_cluster(old: Cluster, tmp_pat
     assert began < saved < SystemClock().wall_ms() / 1000
     assert 1 == node.metric("raftcache_backup_interval_seconds")
     assert saved + 600 < node.metric("raftcache_backup_deadline_timestamp_seconds")
+    old.admin(node).ReportBackup(admin_pb2.ReportBackupRequest(undeleted=2))
+    assert 2 == node.metric("raftcache_backups_undeleted")
     command(old, "backup", "expect", "never")
+    assert [0, 0] == [node.metric(f"raftcache_{name}") for name in ("backups_undeleted", "backup_unconfigured")]
     assert 0 == node.metric("raftcache_backup_deadline_timestamp_seconds")
 
 
@@ -170,7 +176,7 @@ def test_a_save_asks_before_it_deletes_several_backups(old: Cluster, tmp_path: P
     """The new backup is saved all the same."""
     for day in (1, 2):
         command(old, "backup", "save", tmp_path, f"2026010{day}T000000Z")
-    assert "deletes 2 older" in command(old, "backup", "save", tmp_path, "--keep", 1, code=ExitCode.PRECONDITION)
+    assert "delete 2 of 3" in command(old, "backup", "save", tmp_path, "--keep", 1, code=ExitCode.PRECONDITION)
     assert 3 == len(list(tmp_path.iterdir()))
 
 

@@ -137,4 +137,4 @@ def test_cluster_without_a_free_byte_is_saved(tmp_path: Path) -> None:
         for node in cluster.nodes:
             leave_free(node, 0)
         wait_until(lambda: codes(cluster).count("disk_full") == 3, "all disks to be full")
-        assert f"{len(written)} records" in operate(cluster, "backup", "save", str(tmp_path / "saved"))
+        assert f"{len(written):,} keys" in operate(cluster, "backup", "save", str(tmp_path / "saved"))

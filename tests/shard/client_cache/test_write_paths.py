@@ -213,7 +213,7 @@ def test_renaming_a_namespace_ends_its_copies(node: InProcessNode) -> None:
     client = SteppedCachingClient(node, "ours").hold(b"k")
 
     async def read_when_the_name_is_free() -> object:
-        task = asyncio.ensure_future(node.administration.namespaces.rename("ours", new_name="old"))
+        task = asyncio.ensure_future(node.administration.namespaces.replace("free", replacement="ours", old_name="old"))
         while "ours" in node.engine.metadata.namespaces.by_name:  # noqa: ASYNC110 - the time is virtual
             await asyncio.sleep(0.01)
         found = client.read(b"k")

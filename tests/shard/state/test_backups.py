@@ -274,7 +274,7 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster)
 def test_only_a_new_cluster_takes_a_restore(nodes: InProcessCluster) -> None:
     """A restore is refused if the cluster holds keys or is restoring another backup."""
     nodes.put(nodes.lead(), b"k")
-    with pytest.raises(PreconditionFailed, match=r"holds keys.*--into NEW.*If this cluster is new.*delete"):
+    with pytest.raises(PreconditionFailed, match=r"holds keys.*--namespace NAME.*If this cluster is new.*delete"):
         begin(nodes)
     begin(other := InProcessCluster(1))
     with pytest.raises(PreconditionFailed, match="another backup"):

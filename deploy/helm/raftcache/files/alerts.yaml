@@ -199,6 +199,26 @@ groups:
           summary: "The last good backup is too old for its schedule."
           description: "`raftcache help backup` says what to do."
           runbook_path: docs/operating/backup.html#when-a-backup-is-overdue
+      - alert: RaftcacheBackupUnconfigured
+        expr: >-
+          min by (job) (raftcache_backup_unconfigured) > 0
+        for: 45m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No backup scheduler has ever signed in. If you want none, run: raftcache backup expect never"
+          description: "`raftcache help backup` says what to do."
+          runbook_path: docs/operating/backup.html#when-a-backup-is-overdue
+      - alert: RaftcacheBackupsUndeleted
+        expr: >-
+          max by (job) (raftcache_backups_undeleted) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Old backups cannot be deleted, so their store will fill up."
+          description: "`raftcache help backup` says what to do."
+          runbook_path: docs/operating/backup.html#which-backups-are-kept
       - alert: RaftcacheChangeStuck
         expr: >-
           max by (job) (raftcache_jobs_stalled) > 0

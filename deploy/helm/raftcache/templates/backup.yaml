@@ -90,7 +90,11 @@ spec:
           args:
             - {{ $location }}
             - --every={{ $backup.every }}
-            - --keep={{ int $backup.keep }}
+            {{- range $rule := list "keep" "keepHourly" "keepDaily" "keepWeekly" }}
+            {{- with get $backup $rule | int }}
+            - --{{ kebabcase $rule }}={{ . }}
+            {{- end }}
+            {{- end }}
             {{- if .Values.confirmLoss }}
             - --yes
             {{- end }}

@@ -99,7 +99,7 @@ async def back_up(context: NemesisContext, nodes: Sequence[Node], *, across: Com
     if not error:
         await _discard(context, nodes, RESTORED)
         error = await _run(context, nodes, "backup", "restore", *backup, "--namespace", NAMESPACE, "--into", RESTORED)
-    if f"has no namespace {NAMESPACE}" in error:
+    if f"has no keys in a namespace {NAMESPACE}" in error:
         _record(context, "backup", start_ns, "ok", result={}, end_ns=end_ns, said=error)
     elif error or (keys := await _restored_keys(context, nodes[0])) is None:
         _record(context, "backup", start_ns, "fail", said=error)

@@ -50,13 +50,19 @@ class BackupService:
         """Returns all users, roles and tokens with the hashes of their secrets, and all function libraries, for a backup."""
         table, libraries = await self._admin.backups.users_and_libraries(always_enabled=self._authorizer.always_enabled)
         data, saved = table.encode(), SAVED_LIBRARIES.encode(libraries)
-        return admin_pb2.CopyAuthTableResponse(auth_table=data, libraries=saved, crc32c=crc32c(data + saved))
+        return admin_pb2.CopyAuthTableResponse(
+            auth_table=data,
+            libraries=saved,
+            crc32c=crc32c(data + saved),
+            restored_from=self._admin.backups.restored_from(),
+        )
 
     async def report_backup(self, request: admin_pb2.ReportBackupRequest) -> admin_pb2.ReportBackupResponse:
         """Records in the cluster metadata that a backup has succeeded, or how often one is expected."""
         await self._admin.backups.report(
             age_ms=request.age_ms if request.HasField("age_ms") else None,
             interval_ms=request.interval_ms if request.HasField("interval_ms") else None,
+            undeleted=request.undeleted if request.HasField("undeleted") else None,
         )
         return admin_pb2.ReportBackupResponse()
 

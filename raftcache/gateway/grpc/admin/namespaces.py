@@ -61,21 +61,16 @@ class NamespaceService:
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
-    async def rename_namespace(self, request: admin_pb2.RenameNamespaceRequest) -> admin_pb2.RenameNamespaceResponse:
-        """Gives a namespace a name that is not in use."""
-        description = await self._admin.namespaces.rename(request.name, new_name=request.new_name)
-        return admin_pb2.RenameNamespaceResponse(description=description)
-
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
         """Puts the namespace `replacement` in place of the namespace `name`, whose name and settings it takes over. The
         replaced namespace keeps its keys under another name.
         """
-        versions = {request.name: request.if_version, request.replacement: request.if_replacement_version}
         description = await self._admin.namespaces.replace(
             request.name,
             replacement=request.replacement,
             old_name=request.old_name,
-            if_versions={name: version for name, version in versions.items() if version},
+            replacement_number=request.replacement_number if request.HasField("replacement_number") else None,
+            if_version=request.if_version,
             ignore_retries=request.ignore_retries,
         )
         return admin_pb2.ReplaceNamespaceResponse(description=description)
@@ -138,6 +133,7 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
         info,
         omit=("namespace",),
         name=namespace.name,
+        number=namespace.number,
         settings=settings,
         shares=shares,
         pinned_slot=_slot(info),

@@ -50,12 +50,6 @@ def _namespace_admin_or_operator(caller: AdminCaller, request: Any) -> None:
         caller.require_namespace_admin(request.name)
 
 
-def _admin_of_both(caller: AdminCaller, request: Any) -> None:
-    """Checks that the caller may administer a namespace under both names of a `RenameNamespace` request."""
-    caller.require_namespace_admin(request.name)
-    caller.require_namespace_admin(request.new_name)
-
-
 def _admin_of_all_three(caller: AdminCaller, request: Any) -> None:
     """Admits a caller who may administer all three namespaces of a `ReplaceNamespace` request."""
     for name in (request.name, request.replacement, request.old_name):
@@ -96,7 +90,6 @@ RULES: Final = {
     "CreateNamespace": MethodRule(_namespace_admin_or_operator, Audit.ALWAYS),
     "ChangeNamespace": MethodRule(_namespace_admin_or_operator, Audit.ALWAYS),  # An operator must not make keys vanish.
     "DropNamespace": MethodRule(_namespace_admin, Audit.ALWAYS),
-    "RenameNamespace": MethodRule(_admin_of_both, Audit.ALWAYS),
     "ReplaceNamespace": MethodRule(_admin_of_all_three, Audit.ALWAYS),
     "RunRedisCommands": MethodRule(_any_user),  # Each command needs the rights on its keys.
     "ListNamespaces": MethodRule(_any_user),  # Without the privilege monitor, users see only their own.

@@ -42,5 +42,5 @@ def test_a_field_of_two_records_is_a_bug() -> None:
 
 def test_none_stands_for_an_unset_field() -> None:
     """An optional field that is 0 differs from one that is unset."""
-    sent = record(age_ms=0, interval_ms=None)
+    sent = record(age_ms=0, interval_ms=None, undeleted=None)
     assert sent == from_message(type(sent), to_message(admin_pb2.ReportBackupRequest, sent))

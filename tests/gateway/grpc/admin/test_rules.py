@@ -64,7 +64,7 @@ ADMITTED: dict[str, set[str]] = {
         ("DropNamespace", {"shop-admin"}),
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
-        ("Init RenameNamespace ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
+        ("Init ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken", set()),
         ("ListTokens", {"nothing"}),
@@ -210,17 +210,12 @@ def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("method", "fields"), [("ReplaceNamespace", "name replacement old_name"), ("RenameNamespace", "name new_name")]
-)
-def test_renaming_a_namespace_needs_the_right_on_all_names(
-    cluster: AuthCluster, logins: dict[str, Login], method: str, fields: str
-) -> None:
+def test_replacing_a_namespace_needs_the_right_on_all_names(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """Otherwise the admin of one namespace could give another's keys a name that it may read."""
-    own = dict.fromkeys(fields.split(), "shop")
+    own = dict.fromkeys(("name", "replacement", "old_name"), "shop")
     for field in own:
         with pytest.raises(PermissionDenied, match="administer namespace 'other'"):
-            cluster.call(method, logins["shop-admin"], **own | {field: "other"})
+            cluster.call("ReplaceNamespace", logins["shop-admin"], **own | {field: "other"})
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ from tests.simulation.world.world import World
 DATABASE, RESTORED_DATABASE = 2, 3
 NAME, RESTORED = namespace_of_database(DATABASE), namespace_of_database(RESTORED_DATABASE)
 COPY, OLD, RESTORING = f"{NAME}.converting", f"{NAME}.old", f"{RESTORED}.restoring"
+REPLACED = f"{RESTORED}.replaced"
 SECRET = b"secret"
 """A key that is written only to `OLD`, in which the user has no right."""
 KEYS_MAX = 60
@@ -208,12 +209,14 @@ class NamespaceWorkload(SequentialWorkload):
         if isinstance(keys := (yield from self.redis(DATABASE, b"KEYS *")), Exception):
             return
         yield from self._fill(COPY, keys, pinned=not is_pinned(original.number))
-        versions = {NAME: version, COPY: (yield from self._call(partial(look_up, COPY)))[1]}
+        copy, _ = yield from self._call(partial(look_up, COPY))
         for on_step in self.world.splits.on_step:
             on_step("renaming", (yield from self.member()))
         self.later(300, lambda: setattr(self, "_is_writing", True))
         yield from self._call(
-            lambda node: NamespaceAdmin(node).replace(NAME, replacement=COPY, old_name=OLD, if_versions=versions)
+            lambda node: NamespaceAdmin(node).replace(
+                NAME, replacement=COPY, old_name=OLD, replacement_number=copy.number, if_version=version
+            )
         )
         self.world.checker.count("namespaces converted")
         self.ask(Put(SECRET, b"1", namespace=original.number), lambda _: None)
@@ -221,9 +224,11 @@ class NamespaceWorkload(SequentialWorkload):
     def _restore(self) -> Steps:
         keys, self._saved = self._saved, []
         self._may_restore = False
-        yield from self._drop_if_listed(RESTORED)
+        yield from self._drop_if_listed(REPLACED)
         yield from self._fill(RESTORING, keys, pinned=self.random.random() < 0.5)
-        yield from self._call(lambda node: NamespaceAdmin(node).rename(RESTORING, new_name=RESTORED))
+        yield from self._call(
+            lambda node: NamespaceAdmin(node).replace(RESTORED, replacement=RESTORING, old_name=REPLACED)
+        )
         self._may_restore = True
         self.world.checker.count("namespaces restored")
         found = yield from self.redis(RESTORED_DATABASE, b"KEYS *")
