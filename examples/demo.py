@@ -45,6 +45,7 @@ from ledger import Ledger, Verdict, chunks, verify
 import raftcache
 from raftcache import ops
 from raftcache.config.settings import Config
+from raftcache.version import BUILD
 
 NODES = 3
 SHARDS = 8
@@ -310,7 +311,7 @@ def wait(condition: Callable[[], bool], what: str) -> None:
 
 def run(cluster: Cluster, story: Story, ledger: Ledger, options: argparse.Namespace) -> Verdict:
     """Runs all steps of the demo, and returns the result of reading everything back. Raises: `Failed`."""
-    story.say(f"starting {NODES} nodes with {SHARDS} shards; their data: {cluster.directory}")
+    story.say(f"starting {NODES} {BUILD} nodes with {SHARDS} shards; their data: {cluster.directory}")
     cluster.start()
     with raftcache.Client(cluster.endpoints) as client:
         story.library = read_library(options.files)
@@ -377,6 +378,12 @@ def kill_all(cluster: Cluster, clients: Load, story: Story, ledger: Ledger, seco
     story.silence_of_all = ledger.longest_silence(killed, time.monotonic())
 
 
+_BUILDS = {
+    "compiled": "compiled; this load is no benchmark, see `make bench`",
+    "interpreted": "interpreted, which is slower; the README has the speed of the compiled one",
+}
+
+
 def summary(story: Story, ledger: Ledger, verdict: Verdict) -> str:
     """Returns the table of results that the demo prints."""
     library = story.library
@@ -394,9 +401,10 @@ def summary(story: Story, ledger: Ledger, verdict: Verdict) -> str:
         ("writes refused", f"{len(ledger.refused):,}"),
         ("reads meanwhile", f"{ledger.reads:,}, wrong {len(ledger.wrong_reads):,}"),
         (
-            "speed before the first kill",
+            "load before the first kill",
             f"{story.calm_writes / calm:,.0f} writes/s, {story.calm_reads / calm:,.0f} reads/s",
         ),
+        ("build", _BUILDS[BUILD]),
         ("longest time without a leader", ""),
         (f"  kill -9 of {story.victim}", f"{story.silence_of_one:.1f} s; it led {story.victim_led} of {SHARDS} shards"),
         ("  kill -9 of all three", f"{story.silence_of_all:.1f} s, their restart included"),

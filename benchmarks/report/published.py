@@ -4,6 +4,7 @@
 it. A test fails while the documents differ from what `REFERENCE` gives.
 """
 
+import json
 import os
 import re
 import sys
@@ -60,6 +61,8 @@ LATEST = TOP / "benchmarks/results/latest.json"
 """The result file that `make bench` writes."""
 REFERENCE = TOP / "benchmarks/results/reference.json"
 """The committed result file, from which the documents follow."""
+COLD = TOP / "benchmarks/results/cold.json"
+"""The committed result file of `make bench-cold`."""
 PAGES = (TOP / "README.md", TOP / "docs/proof/performance.md", TOP / "benchmarks/TARGETS.md")
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
@@ -73,6 +76,8 @@ HEADLINES = (
     ("Redis SET, 50 clients", "set-50", REPLICATED),
     ("Redis GET, 50 clients", "get-50", VALKEY),
     ("Redis GET, pipelines of 16", "get-pipelined", VALKEY),
+    ("gRPC puts, with delays", "delayed-grpc-put-64", ETCD),
+    ("Redis SET, with delays", "delayed-set-50", REPLICATED),
 )
 """The rows of the README's table: the title, the workload, and the system to compare with."""
 
@@ -325,10 +330,12 @@ def size_table(found: Results) -> str:
 
 
 def headline_table(found: Results) -> str:
-    """Returns the README's table: the throughput of the most common calls beside etcd's and Valkey's."""
+    """Returns the README's table: the throughput of the most common calls beside that of other systems."""
     rows = [
         (
-            f"{title}, {_database_kind(result)}" if BY_NAME[name].part.startswith("redis") else title,
+            f"{title}, sharded"
+            if BY_NAME[name].part.startswith("redis") and _database_kind(result) == "sharded"
+            else title,
             _median(result, RAFTCACHE, rate),
             f"{theirs}: {_median(result, theirs, rate)}",
             number(median_of(ratios(result, rate, RAFTCACHE, theirs))),
@@ -336,7 +343,40 @@ def headline_table(found: Results) -> str:
         for title, name, theirs in HEADLINES
         for _, result in _valid(found, name)
     ]
-    return _table(("per second", RAFTCACHE, "compared with", "median ratio"), rows)
+    for load, (ours, theirs) in _cold_loads("GET", "SET").items() if rows else ():
+        rates = ours["keys/s"], theirs["keys/s"]
+        rows.append(
+            (f"Redis {load}, cold data", number(rates[0]), f"Kvrocks: {number(rates[1])}", number(rates[0] / rates[1]))
+        )
+    return _table(("per second", RAFTCACHE, "compared with", "ratio"), rows)
+
+
+def cold_table(_: Results) -> str:
+    """Returns the table of `make bench-cold`, which has a result file of its own."""
+    rows = [
+        (
+            load,
+            *(f"{number(each['keys/s'])} ({number(each['CPU us/key'])} us)" for each in both),
+            f"**{number(both[0]['keys/s'] / both[1]['keys/s'])}**",
+            *(f"{number(each['hot key, ms'])} ms" for each in both),
+        )
+        for load, both in _cold_loads("GET", "SET", "pipelined SET", "HGET", "HSET").items()
+    ]
+    head = (
+        "keys per second",
+        RAFTCACHE,
+        "Kvrocks",
+        "ratio",
+        "median latency of a hot key meanwhile",
+        "the same in Kvrocks",
+    )
+    return _table(head, rows)
+
+
+def _cold_loads(*loads: str) -> dict[str, tuple[dict[str, float], dict[str, float]]]:
+    """Returns the published figures of raftcache and of Kvrocks for each of these loads on cold data."""
+    found = {(each["load"], each["system"]): each for each in json.loads(COLD.read_text())["workloads"]}
+    return {load: (found[load, RAFTCACHE], found[load, "Kvrocks"]) for load in loads}
 
 
 def origin(found: Results) -> str:
@@ -399,6 +439,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "kills": kills_table,
     "targets": targets_table,
     "collection_targets": collection_targets_table,
+    "cold": cold_table,
     "headlines": headline_table,
     "origin": origin,
 }
@@ -414,7 +455,7 @@ def objections(found: Results) -> list[str]:
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
     only_collections = found and not any(each.name in found for each in OVERVIEW)
-    left_out = ("headlines", "origin", "recovery", "targets" if only_collections else "")
+    left_out = ("cold", "headlines", "origin", "recovery", "targets" if only_collections else "")
     tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from raftcache import Entry, RaftCacheError, Unavailable
+from raftcache.version import BUILD
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SHORT = ("--seconds", "0.2", "--files", "40")
@@ -76,6 +77,7 @@ def test_demo_kills_nodes_and_loses_nothing(tmp_path: Path) -> None:
     done = run_demo(tmp_path)
     assert 0 == done.returncode, done.stdout + done.stderr
     assert 0 == number(done.stdout, "lost")
+    assert re.search(rf"^build +{BUILD}", done.stdout, re.MULTILINE)
     acknowledged = number(done.stdout, "writes acknowledged")
     assert acknowledged > 40, done.stdout
     assert acknowledged == number(done.stdout, "verified byte for byte")
