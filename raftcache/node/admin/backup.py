@@ -47,7 +47,7 @@ from raftcache.shard.rpc.messages import (
     ReadBackupCopyRequest,
     ReleaseBackupCopyRequest,
 )
-from raftcache.statemachine.model.lease_records import LEASES
+from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
@@ -287,7 +287,7 @@ class BackupAdmin:
         )
         revision = _restore_spec(metadata, backup).revision + LOADING_REVISIONS
         for shard in self._shards():
-            await self._submit(shard, Restore(revision, []))
+            await self._submit(shard, Restore(revision, [], FENCES))
         await self._peers.update_metadata(
             partial(_with_restore_stage, backup, RestoreStage.DONE, self._node.clock.wall_ms())
         )

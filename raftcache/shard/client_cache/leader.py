@@ -37,6 +37,7 @@ from raftcache.shard.replica.shard_clock import TRUSTED_PERCENT
 from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import SYSTEM_NAMESPACE
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import is_pinned, slot_of
 from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
@@ -224,7 +225,9 @@ class CacheLeader:
         if due:
             self._is_confirming = True
             slot, deadline_ns = Slot(self._machine.ranges[0][0]), now_ns + self._duration_ms * NS_PER_MS
-            read = Request(None, CheckUnchanged([]), slot, deadline_ns, self.replica.shard, local_only=True)
+            read = Request(
+                None, CheckUnchanged([], SYSTEM_NAMESPACE), slot, deadline_ns, self.replica.shard, local_only=True
+            )
             read.replica = self.replica.replica_id
             self._context.pending.add(read, CallbackSink(partial(self._on_confirmed, due)))
             self.replica.reads.enqueue(read)

@@ -102,6 +102,8 @@ def test_a_restored_default_namespace_has_every_feature(tmp_path: Path) -> None:
         command(cluster, "backup", "restore", tmp_path / "first", "--namespace=default")
         assert "replaced" not in command(cluster, "namespace", "list")
         assert b"1" == caching.get("saved").value
+        hits = caching.cache_stats().hits
+        wait_until(lambda: caching.get("saved") and caching.cache_stats().hits > hits, "a cached value")
         with client.watch(prefix="k") as watch, client.lock("lock") as lock, client.lease("l", ttl=60) as lease:
             client.put("k", b"", guard=lock.guard, ttl=0.05)
             assert [b"k", b"k"] == [event.key for event in itertools.islice(watch, 2)]
