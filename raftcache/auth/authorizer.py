@@ -490,6 +490,11 @@ class Authorizer:
         if reads and not allowed.readable.covers(lo, hi):
             raise self.deny(login, action, f"read {keys} in namespace {_quoted(namespace)}")
 
+    def require_flush(self, login: Login, action: str, namespace: str) -> None:
+        """Requires the right to delete all keys of the namespace with one command."""
+        if forbidden := self.permissions(login, action).in_namespace(namespace).forbidden_flush:
+            raise self.deny(login, action, forbidden)
+
     def require_namespace_admin(self, login: Login, action: str, namespace: str) -> None:
         """Requires the right to administer the namespace, which need not exist."""
         if not self.permissions(login, action).in_namespace(namespace).admin:

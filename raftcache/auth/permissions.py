@@ -80,13 +80,21 @@ class NamespacePermissions:
     """What one user may do in one namespace."""
 
     def __init__(self, rights: Role, namespace: str) -> None:
-        grants = [grant for grant in rights.keys if grant.matches(namespace)]
+        matching = [grant for grant in rights.keys if grant.matches(namespace)]
+        grants = [grant for grant in matching if grant.access is not Access.FLUSH]
         self.readable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.WRITE])
         self.writable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.READ])
         self.any_key: bool = bool(grants)
         """Whether the user may read or write at least one key of the namespace."""
         self.admin: bool = any(grant.access is Access.ADMIN for grant in grants)
         """Whether the user may create, change and drop the namespace."""
+        self.forbidden_flush: str = ""
+        """Empty if the user may flush the namespace, and otherwise words that complete "user NAME may not ..."."""
+        if not self.writable.everything:
+            self.forbidden_flush = f"write all keys in namespace '{namespace}'"
+        elif not any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in matching):
+            advice = f"raftcache auth role grant ROLE --flush --namespace {namespace}"
+            self.forbidden_flush = f"flush namespace '{namespace}' (`{advice}`)"
 
 
 class Permissions:

@@ -9,9 +9,10 @@ Rules of this file:
 - No user and no token gains a right because two names are equal.
 """
 
+import json
 from dataclasses import replace
 
-from raftcache.auth.roles import BUILTIN_ROLES
+from raftcache.auth.roles import BUILTIN_ROLES, Access, Role
 from raftcache.auth.table import TABLE_BYTES_MAX, AuthTable
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NODE_ADMIN, UserId
@@ -43,7 +44,16 @@ def decode_saved_table(data: bytes) -> AuthTable:
         and all(token.user in table.users for token in table.tokens.values())
     ):
         raise InvalidRequest("the users and roles of the backup are incomplete, or contradict each other")
-    return table
+    return table if "rights_version" in json.loads(data) else _with_implied_flush(table)
+
+
+def _with_implied_flush(saved: AuthTable) -> AuthTable:
+    """Returns a table of release 0.4 with the rights that it gave there: writing a whole namespace included flushing it."""
+    roles = {}
+    for name, role in saved.roles.items():
+        whole = [grant for grant in role.keys if grant.access is Access.WRITE and not grant.prefix]
+        roles[name] = role.plus(Role(tuple(replace(grant, access=Access.FLUSH) for grant in whole)))
+    return replace(saved, roles=roles)
 
 
 def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool) -> tuple[AuthTable, list[str]]:
@@ -95,7 +105,7 @@ def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: b
             f"the backup has access control on. Here it is off, so anybody may have added the users that exist: "
             f"{_listed(set(own.users))}. Nothing was changed; check them and run `raftcache auth enable`, or delete them"
         )
-    if roles := {name for name, role in saved.roles.items() if own.roles.get(name, role) != role}:
+    if roles := {name for name, role in saved.roles.items() if not _can_replace(own.roles.get(name, role), saved=role)}:
         raise PreconditionFailed(
             f"these roles have other rights here than in the backup, and must be deleted first: {_listed(roles)}. "
             f"{_ADVICE}"
@@ -105,6 +115,12 @@ def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: b
         raise PreconditionFailed(
             f"the certificates of these users sign in as other users in the backup: {_listed(users)}. {_ADVICE}"
         )
+
+
+def _can_replace(own: Role, *, saved: Role) -> bool:
+    """Returns whether `own` has the rights of `saved`, and no others. It may lack those that `_with_implied_flush` adds."""
+    flushes = Role(tuple(grant for grant in saved.keys if grant.access is Access.FLUSH))
+    return own.minus(saved) == saved.minus(own).minus(flushes) == Role()
 
 
 def _listed(names: set[str]) -> str:

@@ -35,8 +35,10 @@ class Access(StrEnum):
     """Setting and deleting keys, or publishing to channels. It does not include reading, so a write whose result or
     condition reveals what a key holds needs `READ` too.
     """
+    FLUSH = "flush"
+    """Emptying or swapping a whole namespace with one command, which also needs `WRITE` on all its keys."""
     ADMIN = "admin"
-    """Reading and writing all keys of a namespace, and creating, changing and dropping the namespace itself."""
+    """Reading, writing and flushing all keys of a namespace, and creating, changing and dropping the namespace itself."""
 
 
 class Privilege(StrEnum):
@@ -58,7 +60,7 @@ class Privilege(StrEnum):
 
 @dataclass(slots=True, frozen=True)
 class KeyGrant:
-    """The right to read, write or administer the keys that begin with `prefix` in the matching namespaces."""
+    """The right to read, write, flush or administer the keys that begin with `prefix` in the matching namespaces."""
 
     access: Access
     namespace: str
@@ -124,16 +126,18 @@ class Role:
         new = self if existing is None else self.minus(existing)
         if any(len(grant.prefix) > PREFIX_BYTES_MAX for grant in new.keys + new.channels):
             raise InvalidRequest(f"a prefix has at most {PREFIX_BYTES_MAX} bytes", metadata={"field": "prefix"})
-        if any(grant.access is Access.ADMIN for grant in self.channels):
-            raise InvalidRequest("a channel can be subscribed to or published to, but not administered")
+        if any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in self.channels):
+            raise InvalidRequest("a channel can be subscribed to or published to, but not administered or flushed")
         for grant in self.keys:
             if not _NAMESPACE_PATTERN.fullmatch(grant.namespace):
                 raise InvalidRequest(
                     f"{grant.namespace[:80]!r} is not the name of a namespace, nor the beginning of one followed by *",
                     metadata={"field": "namespace"},
                 )
-            if grant.access is Access.ADMIN and grant.prefix:
-                raise InvalidRequest("admin is a right on a whole namespace: grant read and write on the prefix")
+            if grant.access in (Access.FLUSH, Access.ADMIN) and grant.prefix:
+                raise InvalidRequest(
+                    f"{grant.access} is a right on a whole namespace: grant read and write on the prefix"
+                )
 
 
 def check_name(kind: str, name: str) -> None:
@@ -149,7 +153,9 @@ ADMIN_ROLE: Final = "admin"
 """The name of the built-in role that may do everything."""
 
 _READ_ALL: Final = Role((KeyGrant(Access.READ, ALL_NAMESPACES),), (ChannelGrant(Access.READ),))
-_WRITE_ALL: Final = Role((KeyGrant(Access.WRITE, ALL_NAMESPACES),), (ChannelGrant(Access.WRITE),))
+_WRITE_ALL: Final = Role(
+    (KeyGrant(Access.WRITE, ALL_NAMESPACES), KeyGrant(Access.FLUSH, ALL_NAMESPACES)), (ChannelGrant(Access.WRITE),)
+)
 
 BUILTIN_ROLES: Final = {
     ADMIN_ROLE: Role(

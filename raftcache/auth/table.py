@@ -68,6 +68,8 @@ class AuthTable:
     roles: dict[str, Role] = field(default_factory=dict)
     """The roles that administrators have defined, by name. The built-in roles are not stored."""
     tokens: dict[str, Token] = field(default_factory=dict)
+    rights_version: int = 1
+    """Tells a later release what the grants in a backup meant. The backups of release 0.4 lack it."""
 
     def encode(self) -> bytes:
         """Returns all users, roles and tokens, with the hashes of their secrets, as JSON."""

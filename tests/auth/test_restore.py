@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcache.auth.restore import decode_saved_table, merge_saved_table
-from raftcache.auth.roles import Role
+from raftcache.auth.roles import Access, Role
 from raftcache.auth.table import AuthTable, Token
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NODE_ADMIN
@@ -106,3 +106,14 @@ def test_a_table_with_missing_or_contradictory_parts_is_refused(damage: Callable
     with pytest.raises(InvalidRequest) as refusal:
         decode_saved_table(json.dumps(table, separators=(",", ":")).encode())
     assert "hash" not in refusal.value.message
+
+
+def test_an_old_role_keeps_the_right_to_flush_unless_the_cluster_defines_it_without() -> None:
+    """A role of the same name here may take that right away, but cannot add it."""
+    old = SAVED.with_role("all", prefix_role(b""))
+    flushing = prefix_role(b"", Access.READ, Access.WRITE, Access.FLUSH)
+    restored = decode_saved_table(old.encode().replace(b',"rights_version":1', b""))
+    assert (old, SAVED.roles | {"all": flushing}) == (decode_saved_table(old.encode()), restored.roles)
+    assert old.roles == merged(AuthTable().with_role("all", prefix_role(b"")), restored).roles
+    with pytest.raises(PreconditionFailed, match="other rights"):
+        merged(AuthTable().with_role("all", flushing), old)

@@ -31,7 +31,7 @@ def prefix_role(prefix: bytes, *accesses: Access, namespace: str = "*") -> Role:
     accesses = accesses or (Access.READ, Access.WRITE)
     return Role(
         tuple(KeyGrant(access, namespace, prefix) for access in accesses),
-        tuple(ChannelGrant(access, prefix) for access in accesses if access is not Access.ADMIN),
+        tuple(ChannelGrant(access, prefix) for access in accesses if access in (Access.READ, Access.WRITE)),
     )
 
 

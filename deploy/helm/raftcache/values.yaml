@@ -54,6 +54,8 @@ users:
 #     keys: [{access: [read, write], namespace: redis-0, prefix: "shop:"}]
 #     channels: [{access: [read, write], prefix: "shop:"}]
 #     privileges: [scripts]
+#   pages:  # Without `flush`, a role cannot run FLUSHDB. The role readwrite can.
+#     keys: [{access: [read, write, flush], namespace: redis-1}]
 roles: {}
 # The names of further roles that `users` may have, which you manage with `raftcache auth role`.
 existingRoles: []

@@ -139,7 +139,9 @@ class KeyGrant(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     access: _builtins.str
-    """`read`, `write` (which does not include reading) or `admin` (all keys, and the namespace itself)."""
+    """`read`, `write` (which does not include reading), `flush` (lets a writer of all keys delete them with one command)
+    or `admin` (all of these, and the namespace itself).
+    """
     namespace: _builtins.str
     """The name of a namespace, or the beginning of names followed by `*`. Redis database n is `redis-n`."""
     prefix: _builtins.bytes

@@ -38,8 +38,9 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the options that name rights to a command, which gets them together as its parameter `rights`."""
 
     @click.option("--read", is_flag=True, help="Read, scan and watch keys.")
-    @click.option("--write", is_flag=True, help="Set and delete keys. It does not include reading.")
-    @click.option("--admin", is_flag=True, help="Read and write all keys, and create, change and drop the namespace.")
+    @click.option("--write", is_flag=True, help="Set and delete keys. It includes neither reading nor flushing.")
+    @click.option("--flush", is_flag=True, help="With write: empty the namespace by FLUSHDB, SWAPDB or `del --all`.")
+    @click.option("--admin", is_flag=True, help="All of these, and create, change and drop the namespace.")
     @_repeated("--namespace", "namespaces", metavar="NAME", help="In this namespace; 'NAME*' and '*' match many.")
     @_repeated("--db", type=click.IntRange(0, 15), metavar="N", help="In this Redis database (the namespace redis-N).")
     @_repeated("--prefix", type=_key_prefix, metavar="TEXT", help="Only the keys that begin with this.")
@@ -60,7 +61,7 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
         rights = auth_pb2.Rights(privileges=[*flags, *options.pop("privilege")])
         _add_key_grants(
             rights,
-            accesses=[access for access in ("read", "write", "admin") if options.pop(access)],
+            accesses=[access for access in ("read", "write", "flush", "admin") if options.pop(access)],
             namespaces=[*options.pop("namespaces"), *(f"redis-{number}" for number in options.pop("db"))],
             prefixes=[*options.pop("prefix"), *options.pop("prefix_b64")],
         )
@@ -80,7 +81,7 @@ def _add_key_grants(
     keys. Raises: `UsageError` if the options are incomplete.
     """
     if (namespaces or prefixes) and not accesses:
-        raise click.UsageError("say what may be done with these keys: --read, --write or --admin")
+        raise click.UsageError("say what may be done with these keys: --read, --write, --flush or --admin")
     if accesses and not namespaces:
         raise click.UsageError("say where: --namespace default for gRPC clients, --db 0 for Redis clients, or another")
     if b"" in prefixes:

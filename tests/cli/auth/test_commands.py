@@ -78,7 +78,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
     ("line", "advice"),
     [
         ("auth role create r --read --prefix a", "--namespace default"),
-        ("auth role create r --db 0", "--read, --write or --admin"),
+        ("auth role create r --db 0", "--read, --write, --flush or --admin"),
         ("auth role create r --read --db 0 --prefix ''", "empty"),
         ("auth role create r --read --db 0 --prefix-b64 ''", "empty"),
         ("auth role create r --read --db 0 --prefix 'a:*'", "not a pattern"),

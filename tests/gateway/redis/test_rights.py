@@ -231,6 +231,21 @@ def test_a_script_needs_the_rights_of_each_command_that_it_calls(servers: Secure
                 assert refused == ("ACL failure in script" in str(reply)), (kind, command)
 
 
+def test_flushing_needs_its_own_right_besides_writing(servers: SecuredServers) -> None:
+    """A writer of all keys is refused every way to empty a database, except in the one for which it has `flush`."""
+    flusher = prefix_role(b"", Access.FLUSH, namespace="redis-1")
+    wire = servers.signed_in("careful", prefix_role(b""), flusher, SCRIPTS)
+    in_script = [b"EVAL", b"return redis.call('flushdb')", b"0"]
+    assert b"OK" == wire.call("SET kept 1")
+    for command in ("FLUSHDB", "FLUSHALL ASYNC", "SWAPDB 1 0", in_script):
+        assert "may not flush namespace 'redis-0' (`raftcache auth role grant" in wire.call(command)
+        assert "may not flush" in str(wire.pipeline("MULTI", command, "EXEC"))
+    assert [b"1", b"OK", b"OK"] == wire.pipeline("GET kept", "SELECT 1", "FLUSHDB")
+    assert "may not" not in str(wire.call(in_script))
+    replies = servers.signed_in("flusher", flusher).pipeline("SELECT 1", "GET k", "SET k 1", "FLUSHDB")
+    assert ["NOPERM"] * 3 == [reply.split()[0] for reply in replies[1:]]
+
+
 def test_each_key_of_a_command_is_checked_for_what_is_done_to_it(servers: SecuredServers) -> None:
     """A foreign key is found at any position, also among many; COPY only reads its source, RENAME only writes its target."""
     wire = servers.signed_in(

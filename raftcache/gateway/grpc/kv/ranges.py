@@ -8,7 +8,7 @@ One log entry for a whole range would stall every replica for a time that grows 
 holds the position, a failover has nothing to recover.
 
 A range delete needs the rights to write and to read its whole range: its token holds key names, and even its first call,
-which deletes nothing, tells whether a range is empty.
+which deletes nothing, tells whether a range is empty. A delete of all keys counts as a flush.
 
 The token names each shard by its slots. The recorded revision holds for the children of a split too, because they
 continue from their parent's last one. A call that meets a split begins again: its only write is its last round.
@@ -72,6 +72,10 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
     scan.check(limits)
     name = gateway.routes.namespace_name(namespace)
     gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
+    # No text begins with the byte 0xff, so clients also use that as the end of all keys.
+    is_flush = scan.lo <= b"\0" and (scan.hi is None or scan.hi >= b"\xff")
+    if is_flush:
+        gateway.authorizer.require_flush(call.peer.login, call.method, name)
 
     if not request.token:
         slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}

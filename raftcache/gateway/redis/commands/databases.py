@@ -353,7 +353,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         _flush_in_script,
         serve=_flush,
         in_multi="between",
-        needs=RequiredRight.WRITE_DATABASE,
+        needs=RequiredRight.FLUSH_DATABASE,
     ),
     RedisCommand(
         "flushall",
@@ -361,7 +361,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         OPTIONS + fixed(all_databases=True),
         serve=_flush,
         in_multi="between",
-        needs=RequiredRight.WRITE_ALL_DATABASES,
+        needs=RequiredRight.FLUSH_ALL_DATABASES,
     ),
     RedisCommand(
         "swapdb", "write", STRING + STRING, serve=_swapdb, in_multi="between", needs=RequiredRight.NAMED_DATABASES

@@ -72,12 +72,12 @@ class RequiredRight(Enum):
     """The user must be allowed to read at least some keys of the selected database. The command must hide the keys that
     the user may not read.
     """
-    WRITE_DATABASE = "write database"
-    """The user must be allowed to write all keys of the selected database."""
-    WRITE_ALL_DATABASES = "write all databases"
-    """The user must be allowed to write all keys of all databases."""
+    FLUSH_DATABASE = "flush database"
+    """The user must be allowed to flush the selected database."""
+    FLUSH_ALL_DATABASES = "flush all databases"
+    """The user must be allowed to flush all databases."""
     NAMED_DATABASES = "named databases"
-    """The user must be allowed to read and write all keys of the databases whose numbers are the arguments."""
+    """The user must be allowed to read and flush all keys of the databases whose numbers are the arguments."""
     PUBLISH = "publish"
     """The user must be allowed to publish to the channel that is the first argument."""
     SUBSCRIBE = "subscribe"

@@ -22,13 +22,22 @@ class KeyRights:
     """The keys of one namespace that a user may read and write, and the channels to which the user may publish."""
 
     def __init__(
-        self, user: str, namespace: str, *, readable: PrefixSet, writable: PrefixSet, publishable: PrefixSet
+        self,
+        user: str,
+        namespace: str,
+        *,
+        readable: PrefixSet,
+        writable: PrefixSet,
+        publishable: PrefixSet,
+        forbidden_flush: str,
     ) -> None:
         self.user = user
         self.namespace = namespace
         self.readable = readable
         self.writable = writable
         self.publishable = publishable
+        self.forbidden_flush = forbidden_flush
+        """See `NamespacePermissions.forbidden_flush`."""
         self._all_keys: bool = readable.everything and writable.everything
 
     def forbidden_on_keys(self, command: RedisCommand[Any], arguments: list[bytes], keys: list[bytes]) -> str:
@@ -58,18 +67,20 @@ class KeyRights:
 
     def encode(self) -> bytes:
         """Serializes the rights, to be sent along with a script to the shard's leader."""
-        return KEY_RIGHTS.encode(
-            (self.user, self.namespace, self.readable.prefixes, self.writable.prefixes, self.publishable.prefixes)
-        )
+        readable, writable, publishable = self.readable.prefixes, self.writable.prefixes, self.publishable.prefixes
+        return KEY_RIGHTS.encode((self.user, self.namespace, readable, writable, publishable, self.forbidden_flush))
 
 
 def decode_key_rights(data: bytes) -> KeyRights:
     """Parses the result of `KeyRights.encode`. Empty `data` allows nothing. Raises: `MalformedBytes`."""
-    user, namespace, readable, writable, publishable = KEY_RIGHTS.decode(data) if data else ("", "", [], [], [])
+    user, namespace, readable, writable, publishable, forbidden_flush = (
+        KEY_RIGHTS.decode(data) if data else ("", "", [], [], [], "flush")
+    )
     return KeyRights(
         user,
         namespace,
         readable=PrefixSet(readable),
         writable=PrefixSet(writable),
         publishable=PrefixSet(publishable),
+        forbidden_flush=forbidden_flush,
     )

@@ -285,16 +285,18 @@ class ClientAccess:
             return ""
         if needs is RequiredRight.SOME_READ:
             return "" if permissions.in_namespace(namespace).readable.ranges else f"read in namespace '{namespace}'"
-        if needs is RequiredRight.WRITE_DATABASE or needs is RequiredRight.WRITE_ALL_DATABASES:
-            for name in [namespace] if needs is RequiredRight.WRITE_DATABASE else DATABASE_NAMESPACES:
-                if not permissions.in_namespace(name).writable.everything:
-                    return f"write all keys in namespace '{name}'"
+        if needs is RequiredRight.FLUSH_DATABASE or needs is RequiredRight.FLUSH_ALL_DATABASES:
+            for name in [namespace] if needs is RequiredRight.FLUSH_DATABASE else DATABASE_NAMESPACES:
+                if forbidden := permissions.in_namespace(name).forbidden_flush:
+                    return forbidden
             return ""
         if needs is RequiredRight.NAMED_DATABASES:
             for name in [f"redis-{text(number)}" for number in call.arguments[1:]]:
                 allowed = permissions.in_namespace(name)
                 if not (allowed.readable.everything and allowed.writable.everything):
                     return f"read and write all keys in namespace '{name}'"
+                if allowed.forbidden_flush:
+                    return allowed.forbidden_flush
             return ""
         privilege = Privilege.OPERATE if needs is RequiredRight.OPERATE else Privilege.ADMIN
         if needs is RequiredRight.SCRIPTS or needs is RequiredRight.EVAL:
@@ -317,6 +319,7 @@ class ClientAccess:
                 readable=allowed.readable,
                 writable=allowed.writable,
                 publishable=permissions.publishable,
+                forbidden_flush=allowed.forbidden_flush,
             )
             self._key_rights = rights
         return rights

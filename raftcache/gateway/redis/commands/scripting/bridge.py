@@ -227,8 +227,8 @@ def _forbidden(rights: KeyRights, command: RedisCommand[Any], arguments: list[by
     if command.needs is RequiredRight.PUBLISH:
         _, channel, _ = arguments
         return rights.forbidden_on_channel(channel)
-    if command.needs is RequiredRight.WRITE_DATABASE:
-        return "" if rights.writable.everything else f"write all keys in namespace '{rights.namespace}'"
+    if command.needs is RequiredRight.FLUSH_DATABASE:
+        return rights.forbidden_flush
     return "" if command.needs is RequiredRight.USER or command.lists_keys else "run this command in a script"
 
 
