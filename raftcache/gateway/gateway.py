@@ -5,6 +5,7 @@ operation passes before it is submitted to the node.
 import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Final
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
@@ -132,6 +133,21 @@ class Gateway:
         if found is not None and (not found[1] or hasattr(self.limits, found[1])):
             user, namespace = self.authorizer.user_name(login), namespace[:_NAME_LENGTH_CUT]
             self.on_event("call_too_large", reason=found[0], command=command, user=user, namespace=namespace)
+
+    def report_removal(self, event: str, login: Login, *, command: str, namespace: str, began_ms: int) -> None:
+        """Records the `event` that a client has flushed, dropped or replaced a namespace, or may have done so. Its keys
+        must still have been there at the Unix time `began_ms`.
+        """
+        if self.on_event is not None:
+            began = datetime.fromtimestamp(began_ms / 1000, UTC).isoformat(timespec="milliseconds")
+            self.on_event(
+                event,
+                namespace=namespace[:_NAME_LENGTH_CUT],
+                command=command,
+                user=(self.authorizer.enabled and self.authorizer.user_name(login)) or "anybody",
+                client=login.address,
+                restore_before=began.replace("+00:00", "Z"),
+            )
 
     def count_batch_error(self, code: str, count: int = 1) -> None:
         """Counts `count` operations that have failed inside a batch or pipeline with the gRPC status `code`."""

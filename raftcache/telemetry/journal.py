@@ -133,7 +133,9 @@ class EventJournal:
             aggregate.count += 1
             aggregate.shards += event.shards[: SHARDS_MAX - len(aggregate.shards)]
             aggregate.fields = {
-                name: value for name, value in aggregate.fields.items() if event.fields.get(name) == value
+                name: value
+                for name, value in aggregate.fields.items()
+                if event.fields.get(name) == value or name == "restore_before"  # The first such time holds for all.
             }
 
     def _add(self, line: str, event: JournalEvent) -> None:

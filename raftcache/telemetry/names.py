@@ -100,6 +100,15 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.INFO,
         "Access control was switched on or off, or a user, role or token was changed. The audit log has the details.",
     ),
+    "namespace_flushed": (
+        EventLevel.INFO,
+        "A `user` at the address `client` has deleted all keys of a `namespace`, no earlier than `restore_before`.",
+    ),
+    "namespace_dropped": (EventLevel.INFO, "A namespace was dropped. The fields are those of `namespace_flushed`."),
+    "namespace_replaced": (
+        EventLevel.INFO,
+        "SWAPDB, a restore or a conversion gave a name to other keys. The fields are those of `namespace_flushed`.",
+    ),
     "job_submitted": (EventLevel.INFO, "An operator, the balancer or the cluster has submitted a job."),
     "job_ended": (EventLevel.INFO, "A job is done, was cancelled or has failed."),
     "joined_cluster": (EventLevel.INFO, "The node became a member of a cluster; from now on its data belongs to it."),

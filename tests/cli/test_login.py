@@ -144,3 +144,27 @@ def test_a_client_that_becomes_another_user_opens_new_sessions(node: Node) -> No
         token = administer(node, "CreateToken", user="root").secret
         revoke()
         assert first + 1 == rc.incr("m:n")
+
+
+def test_deleting_all_keys_needs_its_right_and_leaves_a_lasting_event(node: Node, run: Run) -> None:
+    """So does a drop. Refused and repeated commands leave none, and the events outlive a restart."""
+    root = {"RAFTCACHE_ENDPOINTS": node.address, "RAFTCACHE_USER": "root", "RAFTCACHE_PASSWORD": "root's password"}
+    for environ, line, expected in [
+        (root, "namespace create shop", 0),
+        (root, "auth role grant m --read --write --namespace shop", 0),
+        (ADA, "put k v --namespace shop", 0),
+        (ADA, "del --prefix j --yes --namespace shop", 0),
+        (ADA, "del --all --yes --namespace shop", ExitCode.PERMISSION),
+        (root, "auth role grant m --flush --namespace shop", 0),
+        (ADA, "del --all --yes --namespace shop", 0),
+        (root, "namespace drop shop --yes", 0),
+        (root, "namespace drop shop --yes", 0),
+    ]:
+        result = run(*line.split(), env=root | environ)
+        assert expected == result.exit_code, result.output
+    node.stop()
+    node.start()
+    shown = run("events", "--event", "namespace_flushed", "--event", "namespace_dropped", env=root).output
+    flushed, dropped = [line for line in shown.splitlines() if "restore_before=" in line]
+    assert {"namespace_flushed", "namespace=shop", "user=ada"} <= set(flushed.split())
+    assert {"namespace_dropped", "namespace=shop", "user=root"} <= set(dropped.split())

@@ -31,6 +31,14 @@ def loaded(directory: Path) -> EventJournal:
     return journal
 
 
+def test_merged_flushes_keep_the_earliest_time_to_restore_from() -> None:
+    """Any other field that differs is dropped."""
+    journal = new_journal()
+    for number in range(100):
+        journal.record("namespace_flushed", {"client": number, "restore_before": number})
+    assert {"restore_before": str(UNMERGED_MAX)} == events(journal)[-1].fields
+
+
 def test_a_burst_is_aggregated_without_losing_count_shards_or_reasons() -> None:
     """A thousand elections take a few lines, and each shard's is still found."""
     journal = new_journal()

@@ -1,4 +1,6 @@
-"""Records the admin calls that change something in the audit log, without their secrets, keys and values."""
+"""Records the admin calls that change something in the audit log, without their secrets, keys and values. Those that
+take a namespace away also become events.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,11 +13,13 @@ from raftcache.auth.audit import AuditKind
 from raftcache.auth.hashing import TOKEN_PREFIX, token_id_of
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.rules import Audit
 from raftcache.node.admin.auth.caller import AdminCaller
 
 ELEMENTS_MAX: Final = 32
 """The most elements of a repeated field that the audit log shows. It is enough for all roles of a user."""
+_REMOVAL_EVENTS: Final = {"DropNamespace": "namespace_dropped", "ReplaceNamespace": "namespace_replaced"}
 
 
 class CallAuditor:
@@ -66,6 +70,26 @@ class CallAuditor:
             return ""
         self._recorded.add((user, detail, result))
         return detail
+
+
+@contextmanager
+def reporting_removal(gateway: Gateway, caller: AdminCaller, request: Any) -> Iterator[None]:
+    """Wraps one admin call, and records an event if it has dropped or replaced a namespace, or may have done so."""
+    method = caller.action.removeprefix("admin.")
+    if method not in _REMOVAL_EVENTS:
+        yield
+        return
+    began_ms, epoch, may_have_changed = gateway.clock.wall_ms(), gateway.routes.namespaces_epoch(), True
+    try:
+        yield
+        may_have_changed = gateway.routes.namespaces_epoch() != epoch
+    except RaftCacheError as error:
+        may_have_changed = not error.definite
+        raise
+    finally:
+        if may_have_changed:
+            event = _REMOVAL_EVENTS[method]
+            gateway.report_removal(event, caller.login, command=method, namespace=request.name, began_ms=began_ms)
 
 
 def describe_request(request: Message) -> str:

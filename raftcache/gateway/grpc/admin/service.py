@@ -23,7 +23,7 @@ from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import Privilege
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.grpc.admin.audit import CallAuditor
+from raftcache.gateway.grpc.admin.audit import CallAuditor, reporting_removal
 from raftcache.gateway.grpc.admin.auth import AuthService
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import ClusterService
@@ -123,7 +123,7 @@ class _AdminMethod:
             request = parse(self._from_string, message)
             if not isinstance(self._rule.right, Privilege):
                 self._rule.right(caller, request)
-            with self._auditor.recording(caller, request):
+            with self._auditor.recording(caller, request), reporting_removal(self._gateway, caller, request):
                 response = await (self._run(request, caller) if self._takes_caller else self._run(request))
             return response.SerializeToString()
         finally:

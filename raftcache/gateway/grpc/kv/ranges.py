@@ -82,6 +82,9 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
         replies = yield [(shard, replace(scan, limit=1, count_only=True)) for shard in slots]
         looks = {slots[shard]: result_as(ScanResult, reply) for shard, reply in zip(slots, replies, strict=True)}
         left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
+        if is_flush and left:
+            now_ms, login = gateway.clock.wall_ms(), call.peer.login
+            gateway.report_removal("namespace_flushed", login, command="DeleteRange", namespace=name, began_ms=now_ms)
         return _encode_step(0, left, b"", namespace=namespace)
 
     try:

@@ -176,6 +176,8 @@ class _DatabaseSwap(DatabaseChange):
             )
             return listed.with_resumed({(each.number, each.suspended_epoch) for each in pair})
         swapped = listed.with_swapped(first, second)
+        if not self._before:
+            self._client.access.report_removal("namespace_replaced", "SWAPDB", self._names)
         self._before, self._after, self._outcome = self._identities(listed), self._identities(swapped), "OK"
         return replace(swapped, token_floor=max([listed.token_floor, *[part.revision for part in self._parts]]))
 
@@ -258,6 +260,8 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
         # Every attempt replaces only the numbers that the first has found, so a retry does not flush twice.
         if not flushed:
             flushed.extend([listed.by_name[name] for name in names if name in listed.by_name])
+            # This node may never learn the outcome, so the event comes before the proposal.
+            client.access.report_removal("namespace_flushed", options.name.upper(), [each.name for each in flushed])
         for each in flushed:
             listed.check_not_renamed(each)
         return listed.with_flushed([each.number for each in flushed], client.services.databases.catalog.shard_slots())
@@ -271,6 +275,7 @@ def _flush_in_script(view: SlotView, options: ArgumentReader, all_databases: boo
     options.accept_any((b"SYNC", b"ASYNC"))
     options.finish()
     delete_all_keys(view)
+    view.flushed_ms = view.now_ms
     return "OK"
 
 

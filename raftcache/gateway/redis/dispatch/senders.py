@@ -266,6 +266,10 @@ class LeaderCallSender(Sender):
         context.env.stats.count_lookups(request.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:
             context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
+        if result.flushed_ms:
+            access, namespace = request.client.access, request.client.namespace
+            access.report_removal("namespace_flushed", "script", [namespace], result.flushed_ms)
+            access.record_change("redis.flushdb", f"namespace {namespace}, in a script", None)
         if result.messages:
             context.services.pubsub.publish_in_background(request.client.access.call_user, result.messages)
         if context.tracking and result.ttl_ms:

@@ -85,3 +85,5 @@ class LeaderResult:
     """The shortest TTL of the keys that the commands have read, or 0 if none has one. It is capped at 49 days."""
     lacks_replies: bool = False
     """Whether the call has taken effect in an earlier attempt, whose replies were too large for the log."""
+    flushed_ms: int = 0
+    """The Unix time at which a script of the call has run FLUSHDB, or 0. The client's node reports that."""

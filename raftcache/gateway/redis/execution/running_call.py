@@ -184,12 +184,9 @@ class RunningCall:
     def end(self, view: SlotView) -> None:
         """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
         view.merge()
-        ttl_ms = min(view.ttl_ms, 0xFFFF_FFFF)
-        self.response = LEADER_RESULT.encode(
-            LeaderResult(
-                self.replies, view.messages, b"", view.hits, view.misses, view.forbidden, view.wait_hint, ttl_ms
-            )
-        )
+        result = LeaderResult(self.replies, view.messages, b"", view.hits, view.misses, view.forbidden, view.wait_hint)
+        result.ttl_ms, result.flushed_ms = min(view.ttl_ms, 0xFFFF_FFFF), view.flushed_ms
+        self.response = LEADER_RESULT.encode(result)
         self.view, self.replies = None, []
 
     def reset(self) -> None:

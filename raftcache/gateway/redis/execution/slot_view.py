@@ -206,6 +206,8 @@ class SlotView:
         """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
         self.forbidden = ""
         """The right that the last denied command of a script has lacked, if any."""
+        self.flushed_ms = 0
+        """See `LeaderResult.flushed_ms`."""
         self.first_script_ns = 0
         """The monotonic time at which the first script began, or 0."""
         self.may_add = False

@@ -385,6 +385,13 @@ class ClientAccess:
         error = self._authorizer.deny(self._connection.login, method, forbidden)
         return PermissionDenied(f"{redis_words}: {error.message}")
 
+    def report_removal(self, event: str, command: str, namespaces: list[str], began_ms: int = 0) -> None:
+        """Calls `Gateway.report_removal` for each namespace. Without `began_ms`, their keys must still be there."""
+        gateway, login = self._env.gateway, self._connection.login
+        began_ms = began_ms or gateway.clock.wall_ms()
+        for name in namespaces:
+            gateway.report_removal(event, login, command=command, namespace=name, began_ms=began_ms)
+
     def record_change(self, action: str, detail: str, outcome: object) -> None:
         """Writes to the audit log that the client has tried to change the cluster by `action`, such as `redis.flushdb`.
         `detail` says what it concerned. Any `outcome` but a `RaftCacheError` is a success.
