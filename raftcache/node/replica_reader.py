@@ -372,6 +372,16 @@ class ReplicaReader:
         """Returns the name of `namespace`, or "" if the shard does not have it."""
         return self._machine.namespaces.names.get(namespace, "")
 
+    def renamed_epoch(self, namespace: int) -> int:
+        """Returns the epoch of the last rename or swap of `namespace`, or 0."""
+        share = self._machine.namespaces.shares.get(namespace)
+        return 0 if share is None else share.namespace.renamed_epoch
+
+    def follow(self, key: bytes) -> None:
+        """See `WatchHistory.follow`."""
+        if (history := self._engine.watches.histories.of(self._replica.shard)) is not None:
+            history.follow(key)
+
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put after the revision given for it. It also returns True if this
         node's history of the shard's changes does not reach back far enough to tell. For revisions from before a split,

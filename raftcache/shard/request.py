@@ -116,6 +116,10 @@ class Request:
     """
     latch: Latch | None = None
     """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
+    precondition: Callable[[list[Operation]], bool] | None = None
+    """The leader calls it just before it proposes this `local_only` write, with all earlier writes that are not fully
+    applied. If it returns False, the write gets `Contended`.
+    """
     stall_timeout_ns: int = 0
     """If not 0, a proposed write's deadline stays this far ahead while its replica keeps applying entries, and the write
     fails as soon as that replica stops leading.

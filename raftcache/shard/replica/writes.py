@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftcache.errors import (
+    Contended,
     DeadlineExpired,
     InvalidRequest,
     NotLeader,
@@ -270,6 +271,9 @@ class PendingWrites:
                 self._pending.reply(request, DeadlineExpired("the deadline passed before the write was proposed"))
             if request.replied or (key_gate is not None and key_gate.try_defer(request)):
                 continue
+            if request.precondition is not None and not request.precondition(self._unapplied_operations(batch)):
+                self._pending.reply(request, Contended("an earlier write conflicts with this one"))
+                continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True
             operation = request.operation
@@ -294,6 +298,9 @@ class PendingWrites:
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands, epoch
+
+    def _unapplied_operations(self, batch: list[Request]) -> list[Operation]:
+        return [request.operation for each in [*self._proposed.values(), batch] for request in each]
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
         """Refuses the requests whose commands cannot be encoded, in case validation has missed one, and requeues the rest."""

@@ -38,6 +38,10 @@ PAGE_BYTES: Final = 128 << 10
 """The size of a page of changes, which is exceeded only to complete a revision. It holds some 300 small changes, which
 take about a millisecond to encode.
 """
+FOLLOWED_KEYS_MAX: Final = 8192
+"""The most keys that a history follows beyond its floor, which take about 1 MiB."""
+FOLLOWED_REVISIONS: Final = 10_000_000
+"""A history stops following keys when none was added for so many revisions, which is minutes at full load."""
 
 
 @dataclass(slots=True)
@@ -85,6 +89,9 @@ class WatchHistory:
         Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
         """
         self._large_bytes_by_chunk: list[int] = []
+        self._key_floors: dict[int, int] = {}
+        """The floor of each followed key, by its hash: no later put or touch of it was dropped, in any namespace."""
+        self._followed_until = 0
 
     @property
     def floor(self) -> int:
@@ -113,7 +120,7 @@ class WatchHistory:
         if changes.lacks_records:
             # Watchers must not be told that a key was absent before. They get `Compacted`, as if the history had been trimmed.
             dropped, self.held_bytes, self.large_bytes = self.held_bytes, 0, 0
-            self._chunks, self._large_bytes_by_chunk = [], []
+            self._chunks, self._large_bytes_by_chunk, self._key_floors = [], [], {}
             self._floor = self._revision = changes.revisions[-1]
             return -dropped
         # A namespace is suspended in an earlier entry than it is renamed, so no step writes to it under two names.
@@ -135,6 +142,11 @@ class WatchHistory:
         """Drops the oldest chunk of changes, and returns the bytes that this frees."""
         chunk = self._chunks.pop(0)
         self._floor = chunk.revisions[-1]
+        if self._floor > self._followed_until:
+            self._key_floors.clear()
+        for at, key in enumerate(chunk.keys if self._key_floors else []):
+            if hash(key) in self._key_floors and chunk.kinds[at] in (ChangeKind.PUT, ChangeKind.TOUCHED):
+                self._key_floors[hash(key)] = chunk.revisions[at]
         self.held_bytes -= _bytes_of(chunk)
         self.large_bytes -= self._large_bytes_by_chunk.pop(0)
         return _bytes_of(chunk)
@@ -160,12 +172,20 @@ class WatchHistory:
         page.through = max(page.through, self.revision)
         return page
 
+    def follow(self, key: bytes) -> None:
+        """Lets `may_have_put` tell that `key` is unchanged even after the changes of other keys have been dropped."""
+        floors = self._key_floors
+        floors[hash(key)] = floors.pop(hash(key), self.floor)
+        self._followed_until = self.revision + FOLLOWED_REVISIONS
+        if len(floors) > FOLLOWED_KEYS_MAX:
+            self._key_floors = dict(list(floors.items())[FOLLOWED_KEYS_MAX // 4 :])
+
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
         """Returns whether any key in `since` was put or touched after the revision given for it. It also returns True if the
         history does not reach back far enough to tell.
         """
         after, keys = min(since.values()), set(since)
-        if after < self.floor:
+        if after < self.floor and any(since[key] < self._key_floors.get(hash(key), self.floor) for key in since):
             return True
         for chunk in self._chunks:
             if chunk.revisions[-1] > after and not keys.isdisjoint(chunk.keys):

@@ -66,6 +66,8 @@ LONG_KEY: Final = 0x08
 """The record flag which says that the key is too long for LMDB, and is stored under a shortened form. Its length (u32)
 and the whole key then precede the value.
 """
+TOUCHED: Final = 0x10
+"""The record flag which says that `KeyEntry.touch_revision` (u64) follows the head and the lifetime."""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size
@@ -178,7 +180,7 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         raise newer_version_error(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
     form = _LIFETIMES.get(flags & (HAS_LIFETIME | SLIDING))
     at = value_offset(record)
-    known = COLLECTION | LONG_KEY | (0 if form is None else HAS_LIFETIME | SLIDING)
+    known = COLLECTION | LONG_KEY | TOUCHED | (0 if form is None else HAS_LIFETIME | SLIDING)
     if version != RECORD_VERSION or flags & ~known or len(record) < at + HASH_BYTES:
         raise damaged_record_error(
             record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote"
@@ -190,6 +192,9 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         entry.lease, entry.expiry_ms = lifetime[0], lifetime[1]
         if flags & SLIDING:
             entry.sliding_ms = lifetime[2]
+    if flags & TOUCHED:
+        end = _lifetime_end(flags)
+        entry.touch_revision = u32_at(record, end - 8) << 32 | u32_at(record, end - 4)
     if flags & COLLECTION:
         if not entry.value or not 0 < entry.value[0] < len(VALUE_TYPES):
             raise damaged_record_error(record_key, record, "holds a collection of no known type")
@@ -205,7 +210,12 @@ def value_offset(record: bytes) -> int:
 
 def _lifetime_end(flags: int) -> int:
     """Returns the offset in a key's record after the fixed head and, if `flags` has them, the lease and TTL fields."""
-    return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
+    return (
+        _HEAD_BYTES
+        + (16 if flags & HAS_LIFETIME else 0)
+        + (8 if flags & SLIDING else 0)
+        + (8 if flags & TOUCHED else 0)
+    )
 
 
 def encode_long_key(key: bytes) -> bytes:
@@ -231,7 +241,7 @@ def verify_record(record_key: bytes, record: bytes) -> int:
     """
     if len(record) >= RECORD_BYTES_MIN and record[0] == RECORD_VERSION and is_sealed(record_key, record):
         flags = record[1]
-        if not flags or (flags in _LIFETIMES and len(record) >= RECORD_BYTES_MIN + _LIFETIMES[flags].size):
+        if not flags or (flags & ~TOUCHED in _LIFETIMES and len(record) >= _lifetime_end(flags) + HASH_BYTES):
             return mod_revision_of(record)
     return decode_record(record_key, record).mod_revision
 

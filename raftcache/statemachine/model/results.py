@@ -67,6 +67,8 @@ class KeyEntry:
     """The encoded root of the collection that the key holds, or empty for a plain value. It is left out of the results
     that are sent to other nodes or cached in sessions.
     """
+    touch_revision: Local[int] = 0
+    """The revision at which a client has last changed only the TTL, or 0 if none has since the key was written."""
 
     def without_value(self) -> "KeyEntry":
         """Returns a copy of this entry with an empty value."""

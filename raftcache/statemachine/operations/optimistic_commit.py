@@ -59,7 +59,7 @@ def version_tag_of(entry: KeyEntry | None) -> bytes:
     """
     if entry is None:
         return _VERSION_TAG.pack(0, 0)
-    return _VERSION_TAG.pack(entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
+    return _VERSION_TAG.pack(entry.touch_revision or entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
 
 
 @dataclass(slots=True)

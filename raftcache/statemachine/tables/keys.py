@@ -56,6 +56,7 @@ from raftcache.statemachine.model.layout import (
     RECORD_HEAD,
     RECORD_VERSION,
     TABLE_DATA,
+    TOUCHED,
     damaged_record_error,
     data_prefix,
     decode_record,
@@ -674,6 +675,9 @@ class KeyTable:
         entry = decode_record(record_key, old)
         flags, after_head = encode_lifetime(lifetime)
         flags |= old[1] & (COLLECTION | LONG_KEY)
+        touch_revision: int = self.revision if kind is ChangeKind.TOUCHED else entry.touch_revision
+        if touch_revision:
+            flags, after_head = flags | TOUCHED, after_head + touch_revision.to_bytes(8, "big")
         if flags & LONG_KEY:
             after_head += encode_long_key(entry.key)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
@@ -692,7 +696,7 @@ class KeyTable:
                 self.work_bytes += len(old)
                 if len(old) < RECORD_BYTES_MIN or not is_sealed(record_key, old):
                     raise damaged_record_error(record_key, old)
-                if old[0] != RECORD_VERSION or old[1] > HAS_LIFETIME:
+                if old[0] != RECORD_VERSION or old[1] & ~TOUCHED > HAS_LIFETIME:
                     decode_record(record_key, old)  # Raises for a newer release's record.
         return old
 

@@ -8,15 +8,12 @@ Rules of this file:
 - An error that follows from the arguments alone is reported before any slot is written: when the command is queued, or
   at the start of EXEC.
 - WATCH notes a version tag of each key, and EXEC compares it. For an absent key the tag is the shard's revision, and
-  the leader searches the shard's history for the key from that revision on. If the history is too short, EXEC aborts.
+  the leader searches the shard's history for the key from that revision on. If that cannot tell, EXEC aborts.
 - After a WATCH that failed where Redis' would not, EXEC does nothing, because the client may not have waited for the
   error. If a retry may succeed, EXEC replies nil, as for a changed key. Otherwise it replies EXECABORT, so that the
   client does not retry for ever.
 - EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis,
   a command that is no longer allowed gets NOPERM, and the others run.
-
-Caveat: WATCH misses a change of a TTL or a SWAPDB that was reversed, and an absent key whose creation and deletion are
-both concurrent with the EXEC.
 """
 
 from collections import deque
@@ -35,6 +32,7 @@ from raftcache.gateway.redis.execution.command_table import (
     RequiredRight,
     check_step_arguments,
 )
+from raftcache.gateway.redis.execution.leader_call import AbsenceTag
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps, run_at_once
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -50,6 +48,7 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
 )
 from raftcache.gateway.redis.state.multi import MultiState, divides_exec, execabort_error
+from raftcache.statemachine.model.slots import slot_in
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 _RIGHTS_CHANGED: Final = (
@@ -61,6 +60,26 @@ _RIGHTS_CHANGED: Final = (
 def watch_calls(keys: list[bytes], *, pinned: bool) -> list[CommandCall]:
     """Returns one internal WATCH per key, which fetches the key's version tag from the slot's leader."""
     return [CommandCall(_WATCH, [b"WATCH", key], [key], pinned) for key in keys]
+
+
+def _with_current_revisions(client: RedisClient, watched: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Advances the tags of absent keys as far as this node's replica knows them to be unchanged. It has followed them
+    since it served their WATCH, while the leader's history may not reach back so far.
+    """
+    tags = {key: AbsenceTag.parse(tag) for key, tag in watched.items() if AbsenceTag.matches(tag)}
+    namespaces, engine = {tag.namespace for tag in tags.values()}, client.env.node.engine
+    if len(namespaces) != 1 or engine is None:
+        return watched
+    namespace = namespaces.pop()
+    shard = client.env.gateway.routes.slot_owners()[slot_in(namespace, next(iter(tags)))]
+    history = engine.watches.histories.of(shard)
+    if history is None or not history.machine.is_open or namespace not in history.machine.namespaces.shares:
+        return watched
+    if history.may_have_put(namespace, {key: tag.revision for key, tag in tags.items()}):
+        return watched
+    for tag in tags.values():
+        tag.revision = max(tag.revision, history.revision)
+    return watched | {key: encode(tag.text(), 2) for key, tag in tags.items()}
 
 
 class _RunningExec:
@@ -77,7 +96,7 @@ class _RunningExec:
         self._calls = transaction.queued
         self._atomic = not transaction.why_not_atomic(with_watched=False)
         self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
-        self._watched = transaction.watched
+        self._watched = _with_current_revisions(client, transaction.watched) if transaction.watched else {}
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
         """Whether the commands that list keys (KEYS, SCAN, DBSIZE) run at the leader, atomically with the transaction's
         commands on keys. It applies only to pinned databases. If False, they run as they do outside MULTI, where they

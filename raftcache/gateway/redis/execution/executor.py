@@ -311,6 +311,8 @@ class CallExecutor:
             self._set_commit_id(batch, operation.commit_id)
         else:
             request.latch = batch.latch
+            if batch.view is not None and batch.view.watched_absent:
+                request.precondition = batch.view.watches_hold
         request.local_only = operation.writes() or batch.read_index is None
         request.namespaces_epoch = batch.namespaces_epoch()
         batch.is_committing = operation.writes()
@@ -560,8 +562,7 @@ class CallExecutor:
             self._node.env.prefetcher.wait(partial(self._make_due, batch), self._next_deadline_ns())
 
     def _restart(self, run: RunningCall) -> None:
-        # WATCH checks absent keys only when a run begins, so no other batch may commit during that run.
-        if run.restarts == RESTARTS_MAX and not run.call.watch_versions:
+        if run.restarts == RESTARTS_MAX:
             self._make_due(CallBatch(run.call, deque([run]), holds_slot=False))
         else:
             self._enqueue(run)
@@ -604,19 +605,19 @@ class CallExecutor:
         result, view = reply.result, batch.view
         if isinstance(result, InternalResult):
             return True
-        if not isinstance(result, (CommitResult, CheckUnchangedResult)):
+        if not isinstance(result, (CommitResult, CheckUnchangedResult, Contended)):
             raise failure_of(reply) or RaftCacheError(BUG)
         was_fresh, batch.is_fresh = batch.is_fresh, True
         if not batch.finished:
             # The batch has got its read index, or its latch.
             return True
-        if result.succeeded:
+        has_succeeded = not isinstance(result, Contended) and result.succeeded
+        if has_succeeded and (batch.is_committing or view is None or view.watches_hold([])):
             if isinstance(result, CommitResult) and result.cached_reply is not None:
                 if len(batch.finished) > 1:
                     raise Contended("the only call with a stamp has taken effect before, and the others have not")
                 batch.finished[0].response = result.cached_reply
             if view is not None and not batch.is_committing:
-                # Only the history of a leader proves that a key under WATCH has stayed absent.
                 view.reader.check_replica()
             self._succeed(batch)
             return False

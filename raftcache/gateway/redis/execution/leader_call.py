@@ -60,6 +60,27 @@ class LeaderCall:
 
 
 @dataclass(slots=True)
+class AbsenceTag:
+    """The version tag of a key that was absent at a revision. Unlike other tags, it travels as a simple string of RESP."""
+
+    revision: int
+    namespace: int
+    namespaces_epoch: int
+
+    def text(self) -> str:
+        return f"{self.revision} {self.namespace} {self.namespaces_epoch}"
+
+    @staticmethod
+    def matches(encoded: bytes) -> bool:
+        return encoded.startswith(b"+")
+
+    @staticmethod
+    def parse(encoded: bytes) -> "AbsenceTag":
+        revision, namespace, epoch = encoded[1:].split()
+        return AbsenceTag(int(revision), int(namespace), int(epoch))
+
+
+@dataclass(slots=True)
 class LeaderResult:
     """The replies to the commands of a leader call, or the reason why all were refused."""
 

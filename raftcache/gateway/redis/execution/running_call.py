@@ -2,8 +2,7 @@
 
 A call that needs a cold page leaves its batch, and begins again once the page is loaded, so that the slot's other calls
 go on. That takes quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are
-*suspended* where the page is missing. The call then has a batch of its own, and holds up its slot only after a conflict
-or under WATCH.
+*suspended* where the page is missing. The call then has a batch of its own, and holds up its slot only after a conflict.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,7 +14,7 @@ from typing import Final
 from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
-from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
+from raftcache.gateway.redis.execution.leader_call import AbsenceTag, LeaderCall, LeaderResult
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import REMOVED_FIELDS_MAX, BatchView, SlotView
@@ -103,13 +102,7 @@ class RunningCall:
             # A command such as SPOP must choose the elements again whose pages it has requested.
             self._seed = self._seed or view.random.getrandbits(60)
             view.random = Random(self._seed)
-        if call.watch_versions:
-            absent_since = {
-                call.commands[position][1]: int(version[1:])
-                for position, version in enumerate(call.watch_versions)
-                if _is_absent_version(version)
-            }
-            self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
+        self._aborted = False
         return view
 
     def check_keys(self, table: CommandTable, batch: BatchView) -> None:
@@ -176,10 +169,22 @@ class RunningCall:
         data = self.meter.encode(reply, self.call.protocol, kept=True)
         position, expected = len(self.replies), self.call.watch_versions
         if position < len(expected):
-            if _is_absent_version(data) and _is_absent_version(expected[position]):
+            if AbsenceTag.matches(data) and AbsenceTag.matches(expected[position]):
                 data = expected[position]
-            self._aborted = data != expected[position]
-        self.replies.append(data)
+            self._aborted = data != expected[position] or (position == len(expected) - 1 and self._has_key_appeared())
+        if not self._aborted:
+            self.replies.append(data)
+
+    def _has_key_appeared(self) -> bool:
+        """Returns whether a key that was absent at WATCH may have existed since."""
+        call, view = self.call, self.view
+        assert view is not None, "the call is not running"
+        tags = {
+            call.commands[at][1]: AbsenceTag.parse(tag)
+            for at, tag in enumerate(call.watch_versions)
+            if AbsenceTag.matches(tag)
+        }
+        return bool(tags) and not view.have_stayed_absent(tags)
 
     def end(self, view: SlotView) -> None:
         """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
@@ -213,8 +218,3 @@ def _keys_of(table: CommandTable, call: LeaderCall) -> Iterator[bytes]:
         except CommandError:
             keys = []
         yield from keys
-
-
-def _is_absent_version(version: bytes) -> bool:
-    """Returns whether a version tag from WATCH is that of an absent key: a revision as a RESP integer."""
-    return version.startswith(b":")

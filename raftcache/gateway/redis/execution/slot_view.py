@@ -22,22 +22,23 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import CollectionChanged, KeysBusy
+from raftcache.errors import CollectionChanged, KeysBusy, Unavailable
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.leader_call import AbsenceTag, LeaderCall
 from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter
 from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.keyspace_events import encode_event
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
+from raftcache.shard.client_cache.written_keys import WrittenKeys, written_by
 from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.collections.hash import Hash, update_field_times
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations import KeyEntry, ListKeys, Operation, OptimisticCommit, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
@@ -140,6 +141,8 @@ class BatchView:
         listed keys, it holds just the part of the tag that detects created keys.
         """
         self._whole_key_set = b""
+        self.watched_absent: list[bytes] = []
+        """The absent keys that the calls watch. A commit would not notice that one is created and deleted again."""
         self.receivers: dict[tuple[bytes, bytes], int] = {}
         """The receivers that scripts have counted, by kind and channel. Each count was taken after all calls arrived."""
         self.busy_keys: list[set[bytes]] = []
@@ -168,6 +171,26 @@ class BatchView:
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
+
+    def watches_hold(self, unapplied: list[Operation]) -> bool:
+        """Returns whether no key of `watched_absent` was written since the batch began, and none may be by the
+        `unapplied` writes. Only a leader that has stayed in its term knows all of those.
+        """
+        since = dict.fromkeys(self.watched_absent, self.reader.revision)
+        if not since:
+            return True
+        try:
+            self.reader.check_replica()
+        except Unavailable:
+            return False
+        for operation in unapplied:
+            if isinstance(operation, OptimisticCommit) and operation.part_count:
+                if operation.slot == self.slot and operation.namespace == self.namespace:
+                    return False
+            elif isinstance(written := written_by(operation), WrittenKeys):
+                if written.namespace == self.namespace and any(key in since for key in written.keys):
+                    return False
+        return not self.reader.may_have_put(self.namespace, since)
 
     def keys_to_renew(self) -> Iterator[bytes]:
         """Yields the keys that the calls have only read, and whose sliding TTL that renews."""
@@ -261,17 +284,36 @@ class SlotView:
         """
         return self._batch.reader.metadata(self.call.namespaces_epoch)
 
-    def watch_version(self, key: bytes) -> bytes | int:
-        """Returns the version of `key` that WATCH records and EXEC compares: its version tag, or the shard's revision
-        if the key is absent. If an earlier call of the batch has changed the key, it returns b"", which matches no
-        recorded version.
+    def watch_version(self, key: bytes) -> bytes | str:
+        """Returns the version tag of `key` that WATCH records and EXEC compares. That of an absent key is a text, which
+        only `have_stayed_absent` can check. If an earlier call of the batch has changed the key, it returns b"", which
+        matches no recorded tag.
         """
+        reader, namespace = self._batch.reader, self._batch.namespace
         if key in self._batch.changed:
             return b""
         if self.find(key) is None:
-            return self._batch.reader.revision
+            reader.follow(key)
+            return AbsenceTag(reader.revision, namespace, self.call.namespaces_epoch).text()
         # After SWAPDB the name may lead to another shard, where the same revision means something else.
-        return version_tag_of(self._stored_entry(key)) + b"%d" % self._batch.namespace
+        return version_tag_of(self._stored_entry(key)) + b"%d %d" % (namespace, reader.renamed_epoch(namespace))
+
+    def have_stayed_absent(self, tags: dict[bytes, AbsenceTag]) -> bool:
+        """Returns whether the absent keys in `tags` have certainly not existed since `watch_version` returned their tags.
+        If so, that becomes a condition of the batch.
+        """
+        reader, call = self._batch.reader, self.call
+        for tag in tags.values():
+            # One flush leaves the database in this shard. Several changes may have taken it anywhere.
+            may_have_left = tag.namespace != call.namespace and call.namespaces_epoch != tag.namespaces_epoch + 1
+            if may_have_left or reader.renamed_epoch(call.namespace) > tag.namespaces_epoch:
+                return False
+        since = {key: tag.revision for key, tag in tags.items()}
+        namespaces = {call.namespace, *[tag.namespace for tag in tags.values()]}
+        if any(reader.may_have_put(each, since) for each in namespaces):
+            return False
+        self._batch.watched_absent.extend(tags)
+        return True
 
     def get(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry after the commands so far, or None if the key is absent."""

@@ -31,7 +31,7 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
-        # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
+        # A TTL adds at most 32 bytes, and setting one is a way to free space in a full shard.
         return False
 
     def reads(self) -> bool:
@@ -46,7 +46,8 @@ class Touch(TimedWrite):
         entry = state.get(self.key)
         if entry is not None:
             state.set_lifetime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
-            state.touches = state.touches or self.ttl_kind is not TtlKind.KEEP
+            if self.ttl_kind is not TtlKind.KEEP:
+                state.touch(self.key)
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
 

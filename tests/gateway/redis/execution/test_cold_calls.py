@@ -173,23 +173,22 @@ def test_other_writes_pass_a_suspended_one(key: str) -> None:
     assert [12 if key == "hot" else 11, 0] == wire.replies(4)[-1]
 
 
-def test_no_call_creates_and_deletes_a_watched_key_under_a_suspended_one() -> None:
-    """The commit would not notice that, so the other calls wait."""
+@pytest.mark.parametrize("command", ["LREM list 0 element", "LREM list 0 absent", "LPOS list absent"])
+def test_a_suspended_call_notices_that_a_watched_key_comes_and_goes(command: str) -> None:
+    """The key is absent both when the transaction reads it and when it ends."""
     wire = filled()
     node, other = wire.servers.nodes[1], wire.servers.connect(wire.servers.nodes[1])
-    wire.call("RPUSH list" + " element" * 2_000)
+    length = wire.call("RPUSH list" + " element" * 2_000)
     make_cold(wire.servers.nodes)
     other.pipeline("HSET hot a 1", "DEL hot")
     wire.call("WATCH hot")
-    wire.send("MULTI", "LREM list 0 element", "EXEC")
+    wire.send("MULTI", command, "EXEC")
     waits = node.page_cache.waits
     while node.page_cache.waits < waits + RESTARTS_MAX + 2:
         assert node.scheduler.step()
     with node.page_cache.hanging():
-        other.send("HSET hot a 1", "HDEL hot a")
-        wire.servers.tick()
-        assert [] == other._replies
-    assert ([2_000], [1, 1]) == (wire.replies(3)[-1], other.replies(2))
+        assert [1, 1] == other.pipeline("HSET hot a 1", "HDEL hot a")
+    assert (None, length) == (wire.replies(3)[-1], other.call("LLEN list"))
 
 
 @pytest.mark.interpreted
