@@ -38,9 +38,12 @@ class NamespaceUpdater:
         self.update_metadata(lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done)
 
     def update_metadata(
-        self, change: Callable[[ClusterMetadata], ClusterMetadata], done: Callable[[RaftCacheError | None], None]
+        self,
+        change: Callable[[ClusterMetadata], ClusterMetadata],
+        done: Callable[[RaftCacheError | None], None],
+        on_doubt: Callable[[], None] = lambda: None,
     ) -> None:
-        """Like `update`, but `change` gets and returns the whole cluster metadata."""
+        """Like `update`, but `change` gets and returns the whole cluster metadata. See `ReplicatedDocument.update`."""
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             changed = change(metadata)
@@ -50,7 +53,7 @@ class NamespaceUpdater:
             return changed
 
         self._node.require_engine().replicated_metadata.update(
-            transform, lambda outcome: done(outcome if isinstance(outcome, RaftCacheError) else None)
+            transform, lambda outcome: done(outcome if isinstance(outcome, RaftCacheError) else None), on_doubt
         )
 
     def await_adoption(

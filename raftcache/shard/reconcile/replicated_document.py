@@ -136,20 +136,26 @@ class ReplicatedDocument(Generic[D]):
 
     # --- Changing it --------------------------------------------------------------------------------------------------
 
-    def update(self, transform: Callable[[D], D], done: Callable[[D | RaftCacheError], None]) -> None:
+    def update(
+        self,
+        transform: Callable[[D], D],
+        done: Callable[[D | RaftCacheError], None],
+        on_doubt: Callable[[], None] = lambda: None,
+    ) -> None:
         """Applies `transform` to the document in the catalog, retrying if another change comes in between. `done` gets
         the resulting document, or the error.
 
         `transform` must be pure. It returns its argument itself if nothing is to change, and may raise a
         `RaftCacheError`. After a write with an unknown outcome, every failure of the catalog is reported as
-        `OutcomeUnknown`, because that write may still commit.
+        `OutcomeUnknown`, because that write may still commit. `on_doubt` is called after each such write.
         """
-        self._attempt(transform, done, UPDATE_ATTEMPTS_MAX)
+        self._attempt(transform, done, on_doubt, UPDATE_ATTEMPTS_MAX)
 
     def _attempt(
         self,
         transform: Callable[[D], D],
         done: Callable[[D | RaftCacheError], None],
+        on_doubt: Callable[[], None],
         attempts: int,
         *,
         in_doubt: bool = False,
@@ -187,8 +193,10 @@ class ReplicatedDocument(Generic[D]):
                 self._write(current, changed, on_written)
 
         def on_written(outcome: D | RaftCacheError | None) -> None:
+            if isinstance(outcome, RaftCacheError) and not outcome.definite:
+                on_doubt()
             if outcome is None or isinstance(outcome, OutcomeUnknown):
-                self._attempt(transform, done, attempts - 1, in_doubt=in_doubt or outcome is not None)
+                self._attempt(transform, done, on_doubt, attempts - 1, in_doubt=in_doubt or outcome is not None)
             elif isinstance(outcome, RaftCacheError):
                 fail(outcome)
             else:

@@ -77,9 +77,12 @@ class DatabaseChange:
     def attempt(self) -> None:
         """Starts or retries the change in the catalog."""
         try:
-            self._catalog.update_metadata(self._apply, self._on_updated)
+            self._catalog.update_metadata(self._apply, self._on_updated, self.on_doubt)
         except RaftCacheError as error:
             self._on_updated(error)
+
+    def on_doubt(self) -> None:
+        """Notes that the last result of `changed` may have taken effect, although the catalog has not confirmed it."""
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
         """Returns `metadata` with the change applied, or `metadata` itself if nothing changes."""

@@ -369,3 +369,18 @@ def test_many_connections_of_a_user_log_each_library_once() -> None:
     servers.until(lambda: all(wire.closed or wire.unread for wire in wires))
     servers.nodes.hold_calls = lambda call: False
     assert b"OK" == servers.connect().call("FUNCTION FLUSH")
+
+
+@pytest.mark.slow
+def test_of_equal_concurrent_changes_only_one_succeeds() -> None:
+    """A node that loses the race in the catalog does not take the winner's change for its own."""
+    servers = RedisServers()
+    wires = [servers.connect(node) for node in servers.nodes]
+    for command in ([b"FUNCTION", b"LOAD", library()], "FUNCTION DELETE lib"):
+        with patch.object(ReplicatedDocument, "_write", autospec=True) as write:
+            for wire in wires:
+                wire.send(command)
+            servers.until(lambda: write.call_count == len(wires))
+        for call in write.call_args_list:
+            ReplicatedDocument._write(*call.args)
+        assert 2 == sum(str(wire.replies(1)[0]).startswith("ERR Library") for wire in wires)

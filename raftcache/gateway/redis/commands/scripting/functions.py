@@ -135,6 +135,8 @@ class _LibraryChange(DatabaseChange):
         self._result: object = None
         self._proposed: dict[str, Library | None] = {}
         """The libraries that the last attempt has written; None stands for a deleted one."""
+        self._in_doubt: dict[str, Library | None] = {}
+        """The same for the last attempt whose outcome is unknown."""
         self._queue = client.services.function_commands.setdefault(client.access.permissions.user_id, {})
 
     def start(self) -> None:
@@ -149,12 +151,15 @@ class _LibraryChange(DatabaseChange):
             self._env.loop.call_soon(next(iter(self._queue.values())))
         reply = self._result if outcome == "OK" else outcome
         # The timer of the deadline keeps this object alive, and must not keep the libraries too.
-        self._edit, self._result, self._proposed = lambda _: None, None, {}
+        self._edit, self._result, self._proposed, self._in_doubt = lambda _: None, None, {}, {}
         done(reply)
+
+    def on_doubt(self) -> None:
+        self._in_doubt = self._proposed
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
         stored = metadata.libraries
-        if self._proposed and all(stored.get(key) == library for key, library in self._proposed.items()):
+        if self._in_doubt and all(stored.get(key) == library for key, library in self._in_doubt.items()):
             return metadata  # That attempt has taken effect, although its response was lost.
         before = without_orphans(stored, metadata.auth)
         draft = _UserLibraries(self._client, dict(before))
