@@ -48,7 +48,7 @@ def finish(servers: SecuredServers, wire: Wire) -> list[bytes]:
 def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocation) -> None:
     """A client can have its connection aborted on purpose, by falling behind as a subscriber."""
     servers = SecuredServers(3)
-    wire = begin_held(servers, ["SETRANGE m:before 0 x", "SELECT 0", "SET m:after x"])
+    wire = begin_held(servers, ["SETRANGE m:before 0 x", "SELECT 1", "SELECT 0", "SET m:after x"])
     wire.connection.abort()
     revoke(servers)
     assert [b"m:before"] == finish(servers, wire)

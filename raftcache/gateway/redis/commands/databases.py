@@ -233,11 +233,15 @@ def _select_in_script(view: SlotView, index: bytes) -> object:
 
 def _note_queued_select(client: RedisClient, index: bytes) -> None:
     """Records the database that a valid SELECT inside MULTI names. Later commands are checked against the user's rights
-    in that database.
+    in that database. Only a change of the database divides the transaction.
     """
-    if client.transaction.open:
+    transaction = client.transaction
+    if transaction.open:
         with suppress(CommandError):
-            client.transaction.selected = namespace_of_database(_database_to_select(client.mode, index))
+            name = namespace_of_database(_database_to_select(client.mode, index))
+            if name != (transaction.selected or client.namespace):
+                transaction.selected = name
+                transaction.phase_ends.add(len(transaction.queued))
 
 
 def _database_to_select(mode: str, index: bytes) -> int:
@@ -350,7 +354,6 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         STRING,
         _select_in_script,
         serve=_select,
-        in_multi="between",
         on_accepted=_note_queued_select,
         needs=RequiredRight.USER,
     ),

@@ -47,7 +47,7 @@ from raftcache.gateway.redis.protocol.replies import (
     error_text,
     refusal,
 )
-from raftcache.gateway.redis.state.multi import MultiState, divides_exec, execabort_error
+from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.statemachine.model.slots import slot_in
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
@@ -94,6 +94,7 @@ class _RunningExec:
         self._pending = client.last_served
         self._done = done
         self._calls = transaction.queued
+        self._phase_ends = transaction.phase_ends
         self._atomic = not transaction.why_not_atomic(with_watched=False)
         self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
         self._watched = _with_current_revisions(client, transaction.watched) if transaction.watched else {}
@@ -147,7 +148,7 @@ class _RunningExec:
                 else:
                     self._local_commands.append(self._next)
             self._next += 1
-            if divides_exec(call):
+            if self._next - 1 in self._phase_ends:
                 break
             yield
         return None

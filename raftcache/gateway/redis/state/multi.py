@@ -35,6 +35,10 @@ class MultiState:
         """The slots of the keys of the queued commands."""
         self._sources: dict[bytes, bytes] = {}
         """The source of each queued script, which all its calls share."""
+        self.phase_ends: set[int] = set()
+        """The positions of the queued commands that divide the transaction. Such a command runs on the client's node, so
+        the commands before it and those after it cannot be atomic together.
+        """
         self.divider = ""
         """The name of the first queued command that divides EXEC into phases, such as a SELECT that is not last."""
         self.held_bytes = 0
@@ -74,8 +78,10 @@ class MultiState:
             arguments[1] = self._sources.setdefault(arguments[1], arguments[1])
         check_call_bytes("has arguments of", self.held_bytes + call.size, bytes_max)
         self.held_bytes += call.size
-        if self.queued and divides_exec(self.queued[-1]):
+        if len(self.queued) - 1 in self.phase_ends:
             self.divider = self.divider or self.queued[-1].command.name
+        if call.command.in_multi == "between" and not (call.pinned and call.command.lists_keys):
+            self.phase_ends.add(len(self.queued))
         self.queued.append(call)
         self._steps += 1 + len(call.keys)
         if call.command.needs is RequiredRight.PUBLISH:
@@ -88,13 +94,6 @@ class MultiState:
                 self.slots.add(call.slot_of(key))
                 yield
         return None
-
-
-def divides_exec(call: CommandCall) -> bool:
-    """Returns whether a queued command, such as SELECT, divides its transaction in two. Such a command runs on the
-    client's node, so the commands before it and those after it cannot be atomic together.
-    """
-    return call.command.in_multi == "between" and not (call.pinned and call.command.lists_keys)
 
 
 def execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:

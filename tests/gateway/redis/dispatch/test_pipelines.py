@@ -12,7 +12,7 @@ from raftcache.gateway.redis.state.pubsub.subscriber_nodes import (
     PIPELINED_BYTES_MAX,
     PIPELINED_MAX,
 )
-from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, RedisServers, Wire, Words, script
+from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, LONG_DEADLINE, RedisServers, Wire, Words, script
 from tests.simulation.zoo import broken
 
 SETS = [f"SET k{number} v" for number in range(1000)]
@@ -131,9 +131,9 @@ def test_a_refused_transaction_leaves_its_neighbours_alone(turn_us: int) -> None
     assert ([1, 2], "ERR", b"abc") == (replies[3], replies[7][:3], replies[-1])
 
 
-def with_held_messages() -> tuple[RedisServers, Wire]:
+def with_held_messages(settings: RedisSection = LONG_DEADLINE) -> tuple[RedisServers, Wire]:
     """Returns a cluster in which messages do not reach the leader's node, and a subscriber there."""
-    servers = RedisServers(kind="pinned")
+    servers = RedisServers(kind="pinned", settings=settings)
     leader = servers.nodes.lead()
     subscriber = servers.connect(leader)
     subscriber.call("SUBSCRIBE c")
@@ -284,3 +284,24 @@ def test_pipelined_messages_do_not_time_out_at_a_node_with_many_subscribers() ->
         for call in delivered:
             nodes.let_go(call)
     assert [1] * 200 == wire.replies(200)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["SELECT 0", "SELECT 99", "FUNCTION LIST", "FUNCTION DUMP"])
+def test_a_command_that_changes_nothing_does_not_divide_a_transaction(command: str) -> None:
+    """The transaction is one log entry, and may follow a WATCH."""
+    wire = RedisServers(kind="pinned").connect()
+    entries, replies = entries_of(wire, ["WATCH n", "MULTI", "INCR n", command, "INCR n", "EXEC"])
+    assert (1, [3, wire.call(command), 4]) == (entries, replies[-1])
+    there_and_back = ["SELECT 1", "SELECT 1", "INCR n", "SELECT 0", "INCR n"]
+    assert [b"OK", b"OK", 1, b"OK", 5] == wire.pipeline("MULTI", *there_and_back, "EXEC")[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("strict", "expected"), [(False, b"new"), (True, b"v")])
+def test_strict_order_keeps_a_write_behind_a_publish(strict: bool, expected: bytes) -> None:
+    """The message is still on its way to the subscriber's node."""
+    servers, _ = with_held_messages(RedisSection(strict_order=strict))
+    servers.connect().send("PUBLISH c m", "SET k new")
+    servers.tick()
+    assert (1, expected) == (len(servers.nodes.held), servers.connect().call("GET k"))

@@ -72,7 +72,7 @@ def test_arguments_beyond_a_limit_discard_the_transaction(wire: Wire, first: str
     "commands",
     [
         ["MULTI", "SET elsewhere 1", *[[b"SET", b"{k}%d" % number, HALF] for number in range(8)], "EXEC"],
-        ["MULTI", "SET k 1", "SELECT 0", *[[b"SET", b"k", HALF]] * 8, "EXEC"],
+        ["MULTI", "SET k 1", "SELECT 1", "SELECT 0", *[[b"SET", b"k", HALF]] * 8, "EXEC"],
         [[b"MSET", b"elsewhere", b"1", *[word for number in range(8) for word in (b"{k}%d" % number, HALF)]]],
     ],
     ids=["slots", "phases", "large values"],

@@ -213,8 +213,8 @@ class FunctionCommands:
             ),
             RedisCommand("function|delete", removes, STRING, serve=_delete, in_multi="between", needs=needs),
             RedisCommand("function|flush", removes, OPTIONS, serve=_flush, in_multi="between", needs=needs),
-            RedisCommand("function|list", "noscript", OPTIONS, serve=_list, in_multi="between", needs=needs),
-            RedisCommand("function|dump", "noscript", NO_ARGUMENTS, serve=_dump, in_multi="between", needs=needs),
+            RedisCommand("function|list", "noscript", OPTIONS, serve=_list, needs=needs),
+            RedisCommand("function|dump", "noscript", NO_ARGUMENTS, serve=_dump, needs=needs),
             RedisCommand("function|stats", "noscript allow_busy", NO_ARGUMENTS, serve=self._stats, needs=needs),
         ]
 
