@@ -4,7 +4,8 @@ A *backup key* is an X25519 identity of age (https://age-encryption.org/v1), and
 age, with one key on each line. The first key encrypts new backups. The others remain from rotations, to read older ones.
 
 Anybody who knows the public half of a key can write a valid age file. So a backup is also authenticated with an HMAC,
-whose key is derived from the secret half.
+whose key is derived from the secret half. The writer therefore holds the secret key. A separate signing key would hide
+little from it: the scheduler reads each backup back, and may read the whole cluster.
 
 No message quotes a line of a key file.
 """
