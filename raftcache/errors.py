@@ -206,7 +206,8 @@ class SessionExpired(RaftCacheError):
 
 class SessionWindow(RaftCacheError):
     """The sequence number of a write, by which its client session deduplicates retries, is outside the accepted range:
-    below the client's oldest unfinished write (`first_unacked`), or too far above it. Nothing was applied.
+    below the client's oldest unfinished write (`first_unacked`), or too far above it. Or the write has come before the
+    one that it must follow (`after`). Nothing was applied.
     """
 
     reason = "SESSION_WINDOW"

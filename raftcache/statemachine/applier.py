@@ -224,7 +224,11 @@ class EntryApplier:
         admitted = self._admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
             return self._reply_to_retry(command.operation, stamp, admitted)
-        result = self._executor.execute(command, index, position, self.namespaces_epoch)
+        # A shard that is not open refuses every write, and its own reason tells the client where to go.
+        refusal = self._sessions.order_refusal(admitted, stamp) if stamp.after and self._executor.is_open else None
+        if refusal is not None and refusal.reason == SessionWindow.reason:
+            return refusal
+        result = refusal or self._executor.execute(command, index, position, self.namespaces_epoch)
         self._cache_reply(admitted, command.operation, stamp, result)
         return result
 
@@ -406,7 +410,11 @@ class EntryApplier:
                 session = self._sessions.admit_run(stamp, count, index, position)
         if session is None and not has_new_tokens:
             singles: list[Result] = []
-            yield from self.apply(run.commands(), index, position, singles)
+            commands = run.commands()
+            # If the namespace refuses them all, they keep that one reason.
+            if table.namespaces.refusal(run.namespace, self.namespaces_epoch) is None:
+                _set_predecessors(commands)
+            yield from self.apply(commands, index, position, singles)
             results.extend(singles)
             return
         revision = table.revision
@@ -428,6 +436,15 @@ class EntryApplier:
         if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
             return False
         return self._keys.has_quota_for_all(run.keys, run.values, run.namespace)
+
+
+def _set_predecessors(puts: list[Command]) -> None:
+    """Makes each put of a session's run follow the one before it on its slot."""
+    latest: dict[Slot, int] = {}
+    for put in puts:
+        if (stamp := put.stamp) is not None:
+            stamp.after = latest.get(put.slot, stamp.after)
+            latest[put.slot] = stamp.sequence
 
 
 def _namespace_of(operation: Operation) -> int:

@@ -5,10 +5,11 @@ namespaces, and its commands in order. A command is:
 
     tag u8 | flags u8 | slot i16 | key bytes u32 | value bytes u32
     [session u64, sequence u64, first unacked u64, user u32]   with the flag STAMPED
+    [predecessor u64]                                          with the flags STAMPED and FOLLOWS
     [idempotency token]                                        with the flag IDEMPOTENT
     key | value
 
-Only a put without any option is stored as its key and value, because it is most of what a cache writes. Every other
+Only a put without an option or a predecessor is stored as its key and value, because it is most of what a cache writes. Every other
 command has the flag PACKED. Its value is the operation as nodes forward it: a `_SIMPLE_PUT`, or else the format that
 follows from its fields. Its key is empty, or holds the later tokens of a `PutRun`.
 
@@ -73,6 +74,7 @@ _PUT: Final = TAG_BY_OPERATION[Put]
 _STAMPED: Final = 0x80
 _PACKED: Final = 0x40
 _IDEMPOTENT: Final = 0x20
+_FOLLOWS: Final = 0x10
 _RUN: Final = 0x01
 """The flag of a `PutMany` that encodes a `PutRun`. Its stamp or token is that of the first put. In place of a key, it has
 the later tokens (`pack_run_tokens`).
@@ -80,6 +82,7 @@ the later tokens (`pack_run_tokens`).
 
 _HEAD: Final = Struct(">BBhII")
 _STAMP: Final = Struct(">QQQI")
+_PREDECESSOR: Final = Struct(">Q")
 _head, _head_from = _HEAD.pack, _HEAD.unpack_from
 _stamp, _stamp_from = _STAMP.pack, _STAMP.unpack_from
 
@@ -102,7 +105,9 @@ class PutRun:
     keys: list[bytes]
     values: list[bytes]
     stamp: SessionStamp | None
-    """The session stamp of the first put, or None. Each later put has the next sequence number."""
+    """The session stamp of the first put, or None. Each later put has the next sequence number, and follows the put
+    before it on its slot.
+    """
     ttl_ms: int = 0
     namespace: int = 0
     tokens: list[IdempotencyToken] = field(default_factory=list)
@@ -115,7 +120,9 @@ class PutRun:
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
                 slot,
-                stamp and SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked, stamp.user),
+                SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked, stamp.user)
+                if stamp and position
+                else stamp,
                 self.tokens[position] if self.tokens else None,
             )
             for position, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
@@ -154,7 +161,9 @@ def encode_batch(
                 continue
             operation = command.operation
             stamp = command.stamp
-            if type(operation) is Put and _is_simple(operation) and not (operation.ttl_ms or operation.namespace):
+            if stamp is not None and stamp.after:
+                _encode_packed(parts, command, _PACKED)
+            elif type(operation) is Put and _is_simple(operation) and not (operation.ttl_ms or operation.namespace):
                 key = operation.key
                 value = operation.value
                 if command.idempotency is not None:
@@ -195,6 +204,8 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, later_token
         flags, identity = flags | _IDEMPOTENT, command.idempotency
     elif stamp is not None:
         flags, identity = flags | _STAMPED, _stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
+        if stamp.after:
+            flags, identity = flags | _FOLLOWS, identity + _PREDECESSOR.pack(stamp.after)
     parts += (
         _head(tag, flags, command.slot, len(later_tokens), len(body) + len(value)),
         identity,
@@ -228,6 +239,8 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
             stamp: SessionStamp | None = None
             if flags & _STAMPED:
                 stamp, flags, at = SessionStamp(*_stamp_from(data, at)), flags ^ _STAMPED, at + 28
+                if flags & _FOLLOWS:
+                    stamp.after, flags, at = _PREDECESSOR.unpack_from(data, at)[0], flags ^ _FOLLOWS, at + 8
             elif flags & _IDEMPOTENT:
                 token, flags, at = data[at : at + TOKEN_BYTES], flags ^ _IDEMPOTENT, at + TOKEN_BYTES
             if tag == _PUT and not flags:

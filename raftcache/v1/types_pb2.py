@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/types.proto\x12\x0craftcache.v1\"\xb9\x01\n\tCondition\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\ncomparison\x18\x02 \x01(\x0e\x32\x18.raftcache.v1.Comparison\x12\x10\n\x06\x65xists\x18\x03 \x01(\x08H\x00\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x05 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x06 \x01(\x04H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\x42\x08\n\x06target\"$\n\x05Guard\x12\x0c\n\x04lock\x18\x01 \x01(\x0c\x12\r\n\x05token\x18\x02 \x01(\x04\"H\n\x0cSessionStamp\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x15\n\rfirst_unacked\x18\x03 \x01(\x04\"\xd7\x01\n\x08KeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\x17\n\x0f\x63reate_revision\x18\x04 \x01(\x04\x12\x14\n\x0cmod_revision\x18\x05 \x01(\x04\x12\r\n\x05lease\x18\x06 \x01(\x04\x12\x11\n\texpiry_ms\x18\x07 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x08 \x01(\x04\x12\x16\n\x0esliding_ttl_ms\x18\t \x01(\x04\x12%\n\x04type\x18\n \x01(\x0e\x32\x17.raftcache.v1.ValueType\"w\n\x0eResponseHeader\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\x04\x12\x16\n\x0eleader_address\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\"\xcd\x01\n\x0b\x45rrorDetail\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65\x66inite\x18\x04 \x01(\x08\x12\x11\n\tretryable\x18\x05 \x01(\x08\x12\x39\n\x08metadata\x18\x06 \x03(\x0b\x32\'.raftcache.v1.ErrorDetail.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*_\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n\x11\x43ONSISTENCY_STALE\x10\x02*\x85\x01\n\nComparison\x12\x1a\n\x16\x43OMPARISON_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43OMPARISON_EQUAL\x10\x01\x12\x18\n\x14\x43OMPARISON_NOT_EQUAL\x10\x02\x12\x16\n\x12\x43OMPARISON_GREATER\x10\x03\x12\x13\n\x0f\x43OMPARISON_LESS\x10\x04*\xa8\x01\n\tValueType\x12\x1a\n\x16VALUE_TYPE_UNSPECIFIED\x10\x00\x12\x13\n\x0fVALUE_TYPE_HASH\x10\x01\x12\x12\n\x0eVALUE_TYPE_SET\x10\x02\x12\x13\n\x0fVALUE_TYPE_LIST\x10\x03\x12\x13\n\x0fVALUE_TYPE_ZSET\x10\x04\x12\x15\n\x11VALUE_TYPE_STREAM\x10\x05\x12\x15\n\x11VALUE_TYPE_BITMAP\x10\x06\x42\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/types.proto\x12\x0craftcache.v1\"\xb9\x01\n\tCondition\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\ncomparison\x18\x02 \x01(\x0e\x32\x18.raftcache.v1.Comparison\x12\x10\n\x06\x65xists\x18\x03 \x01(\x08H\x00\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x05 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x06 \x01(\x04H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\x42\x08\n\x06target\"$\n\x05Guard\x12\x0c\n\x04lock\x18\x01 \x01(\x0c\x12\r\n\x05token\x18\x02 \x01(\x04\"W\n\x0cSessionStamp\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x15\n\rfirst_unacked\x18\x03 \x01(\x04\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x04\"\xd7\x01\n\x08KeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\x17\n\x0f\x63reate_revision\x18\x04 \x01(\x04\x12\x14\n\x0cmod_revision\x18\x05 \x01(\x04\x12\r\n\x05lease\x18\x06 \x01(\x04\x12\x11\n\texpiry_ms\x18\x07 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x08 \x01(\x04\x12\x16\n\x0esliding_ttl_ms\x18\t \x01(\x04\x12%\n\x04type\x18\n \x01(\x0e\x32\x17.raftcache.v1.ValueType\"w\n\x0eResponseHeader\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\x04\x12\x16\n\x0eleader_address\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\"\xcd\x01\n\x0b\x45rrorDetail\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x10\n\x08\x64\x65\x66inite\x18\x04 \x01(\x08\x12\x11\n\tretryable\x18\x05 \x01(\x08\x12\x39\n\x08metadata\x18\x06 \x03(\x0b\x32\'.raftcache.v1.ErrorDetail.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*_\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n\x11\x43ONSISTENCY_STALE\x10\x02*\x85\x01\n\nComparison\x12\x1a\n\x16\x43OMPARISON_UNSPECIFIED\x10\x00\x12\x14\n\x10\x43OMPARISON_EQUAL\x10\x01\x12\x18\n\x14\x43OMPARISON_NOT_EQUAL\x10\x02\x12\x16\n\x12\x43OMPARISON_GREATER\x10\x03\x12\x13\n\x0f\x43OMPARISON_LESS\x10\x04*\xa8\x01\n\tValueType\x12\x1a\n\x16VALUE_TYPE_UNSPECIFIED\x10\x00\x12\x13\n\x0fVALUE_TYPE_HASH\x10\x01\x12\x12\n\x0eVALUE_TYPE_SET\x10\x02\x12\x13\n\x0fVALUE_TYPE_LIST\x10\x03\x12\x13\n\x0fVALUE_TYPE_ZSET\x10\x04\x12\x15\n\x11VALUE_TYPE_STREAM\x10\x05\x12\x15\n\x11VALUE_TYPE_BITMAP\x10\x06\x42\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,24 +34,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'Z\030raftcache/v1;raftcachev1'
   _globals['_ERRORDETAIL_METADATAENTRY']._loaded_options = None
   _globals['_ERRORDETAIL_METADATAENTRY']._serialized_options = b'8\001'
-  _globals['_CONSISTENCY']._serialized_start=889
-  _globals['_CONSISTENCY']._serialized_end=984
-  _globals['_COMPARISON']._serialized_start=987
-  _globals['_COMPARISON']._serialized_end=1120
-  _globals['_VALUETYPE']._serialized_start=1123
-  _globals['_VALUETYPE']._serialized_end=1291
+  _globals['_CONSISTENCY']._serialized_start=904
+  _globals['_CONSISTENCY']._serialized_end=999
+  _globals['_COMPARISON']._serialized_start=1002
+  _globals['_COMPARISON']._serialized_end=1135
+  _globals['_VALUETYPE']._serialized_start=1138
+  _globals['_VALUETYPE']._serialized_end=1306
   _globals['_CONDITION']._serialized_start=43
   _globals['_CONDITION']._serialized_end=228
   _globals['_GUARD']._serialized_start=230
   _globals['_GUARD']._serialized_end=266
   _globals['_SESSIONSTAMP']._serialized_start=268
-  _globals['_SESSIONSTAMP']._serialized_end=340
-  _globals['_KEYENTRY']._serialized_start=343
-  _globals['_KEYENTRY']._serialized_end=558
-  _globals['_RESPONSEHEADER']._serialized_start=560
-  _globals['_RESPONSEHEADER']._serialized_end=679
-  _globals['_ERRORDETAIL']._serialized_start=682
-  _globals['_ERRORDETAIL']._serialized_end=887
-  _globals['_ERRORDETAIL_METADATAENTRY']._serialized_start=840
-  _globals['_ERRORDETAIL_METADATAENTRY']._serialized_end=887
+  _globals['_SESSIONSTAMP']._serialized_end=355
+  _globals['_KEYENTRY']._serialized_start=358
+  _globals['_KEYENTRY']._serialized_end=573
+  _globals['_RESPONSEHEADER']._serialized_start=575
+  _globals['_RESPONSEHEADER']._serialized_end=694
+  _globals['_ERRORDETAIL']._serialized_start=697
+  _globals['_ERRORDETAIL']._serialized_end=902
+  _globals['_ERRORDETAIL_METADATAENTRY']._serialized_start=855
+  _globals['_ERRORDETAIL_METADATAENTRY']._serialized_end=902
 # @@protoc_insertion_point(module_scope)

@@ -220,22 +220,29 @@ class SessionStamp(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     FIRST_UNACKED_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session, from OpenSessionResponse."""
     sequence: _builtins.int
     """The number of this write within the session, counted from 1."""
     first_unacked: _builtins.int
     """You have received the responses to all sequence numbers below this one; the shard may forget them."""
+    after: _builtins.int
+    """The number of an earlier write of this session that must not take effect after this one, or 0. The shard refuses this
+    write with SESSION_WINDOW until it has a result for that one, or `first_unacked` has passed it. If that result is
+    WRONG_SHARD or NAMESPACE_CHANGED, this write gets it too. The attempts of one write may differ in this field.
+    """
     def __init__(
         self,
         *,
         session: _builtins.int = ...,
         sequence: _builtins.int = ...,
         first_unacked: _builtins.int = ...,
+        after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_unacked", b"first_unacked", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "first_unacked", b"first_unacked", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -41,7 +41,7 @@ from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.idempotency.records import IdempotencyToken, can_share_run
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
 from raftcache.statemachine.operations import (
     Command,
     Evict,
@@ -439,6 +439,8 @@ def join_run(
         return False
     if not _follows(stamp, first=last.stamp, count=len(last.keys) if isinstance(last, PutRun) else 1):
         return False
+    if stamp is not None and stamp.after and not (stamp.after == stamp.sequence - 1 and is_pinned(put.namespace)):
+        return False  # A run cannot name this predecessor.
     if isinstance(last, PutRun):
         run = last
     elif type(first := last.operation) is Put and first.is_plain():

@@ -68,6 +68,7 @@ def encode_requests(
                 request.namespaces_epoch,
                 spans[request].traceparent() if spans and request in spans else "",
                 request.idempotency,
+                0 if stamp is None else stamp.after,
             )
         )
     return FORWARDED_REQUESTS.encode((FORMAT, shard, forwarded))
@@ -96,7 +97,7 @@ def decode_requests(
                 slot=SHARD_WIDE if slot is None else slot,
                 deadline_ns=now_ns + each.timeout_ms * NS_PER_MS,
                 shard=shard,
-                stamp=None if stamp is None else SessionStamp(*stamp),
+                stamp=None if stamp is None else SessionStamp(stamp[0], stamp[1], stamp[2], stamp[3], each.after),
                 consistency=Consistency.STALE if each.is_stale else Consistency.LINEARIZABLE,
                 local_only=True,
                 ordered=each.ordered,

@@ -39,6 +39,8 @@ class ForwardedRequest(Packed, gc=False):
     namespaces_epoch: U64
     traceparent: Annotated[str, Meta(max_length=55)]
     idempotency: Annotated[IdempotencyToken, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)] | None
+    after: U64 = 0
+    """The stamp's predecessor."""
 
 
 class ForwardedReply(Packed, gc=False):

@@ -658,3 +658,24 @@ def test_huge_replies_end_their_own_sessions_before_older_small_ones() -> None:
         shard.one(swap, SessionStamp(session, 1, 1))
     retries = [shard.one(swap, SessionStamp(session, 1, 1)) for session in (small, first, second)]
     assert [False, True, False] == [isinstance(each, Failure) for each in retries]
+
+
+def test_a_write_waits_until_its_predecessor_has_a_result_or_is_given_up() -> None:
+    """The refusal is not cached. A predecessor that was given up is never applied."""
+    shard, add = Shard(), Increment(b"n")
+    session = shard.open()
+    assert "SESSION_WINDOW" == shard.refused(add, SessionStamp(session, 2, 1, after=1)).reason
+    stamps = [SessionStamp(session, 1, 1), SessionStamp(session, 2, 1, after=1), SessionStamp(session, 4, 4, after=3)]
+    assert [1, 2, 3] == [shard.one(add, stamp).value for stamp in stamps]
+    assert "SESSION_WINDOW" == shard.refused(add, SessionStamp(session, 3, 3)).reason
+
+
+def test_a_write_shares_the_refusal_of_a_predecessor_that_must_be_sent_anew() -> None:
+    """The first attempt met a flushed namespace. The retry is a run of puts, which names no predecessors."""
+    shard = Shard()
+    shard.allocate(QuotaShare(Namespace(17, "app")))
+    session = shard.open()
+    stamps = [SessionStamp(session, sequence, 1) for sequence in (1, 2, 3)]
+    assert "NAMESPACE_CHANGED" == shard.refused(Put(b"k", b"v", namespace=16), stamps[0]).reason
+    results = shard.run(*[Put(key, b"v", namespace=17) for key in (b"k", b"other", b"k")], stamps=stamps)
+    assert ["NAMESPACE_CHANGED", "", "NAMESPACE_CHANGED"] == [getattr(each, "reason", "") for each in results]

@@ -409,7 +409,7 @@ def decode(gateway: Gateway, peer: Peer, converter: Converter, message: Any, nam
     if not message.HasField("stamp"):
         return operation, None, Consistency.LINEARIZABLE
     sent = message.stamp
-    stamp = SessionStamp(sent.session, sent.sequence, sent.first_unacked)
+    stamp = SessionStamp(sent.session, sent.sequence, sent.first_unacked, after=sent.after)
     stamp.check()
     return operation, stamp, Consistency.LINEARIZABLE
 

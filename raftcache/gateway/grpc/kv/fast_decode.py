@@ -36,12 +36,17 @@ class PutColumns(NamedTuple):
     first_unacked: list[int]
     ttl_ms: int
     """The TTL in milliseconds that all puts share, or 0 for none."""
+    after: dict[int, int]
+    """The predecessors of the puts that have one, by position."""
 
     def stamp(self, position: int, user: UserId) -> SessionStamp | None:
         """Returns the session stamp of the put at `position`, or None if the puts have none."""
         if not self.sessions:
             return None
-        return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position], user)
+        after = self.after.get(position, 0)
+        return SessionStamp(
+            self.sessions[position], self.sequences[position], self.first_unacked[position], user, after
+        )
 
 
 def strip_namespace(data: bytes) -> tuple[bytes, str]:
@@ -79,10 +84,10 @@ def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None
         stamp = None
         ttl_ms, stamp_at = _ttl(data, value_end, len(data))
         if stamp_at < len(data):
-            numbers = _stamp(data, stamp_at, len(data))
-            if not numbers[0]:
+            session, sequence, first, after = _stamp(data, stamp_at, len(data))
+            if not session:
                 return None
-            stamp = SessionStamp(*numbers)
+            stamp = SessionStamp(session, sequence, first, after=after)
         return data[key_at:key_end], data[value_at:value_end], ttl_ms, stamp
     except IndexError:
         return None
@@ -101,6 +106,7 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
     sessions: list[int] = []
     sequences: list[int] = []
     first_unacked: list[int] = []
+    predecessors: dict[int, int] = {}
     at, end = 0, len(data)
     head = between = b""
     key_at = key_end = value_at = value_end = size = ttl_ms = 0
@@ -132,9 +138,11 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
                 return None
             ttl_ms = own_ttl_ms
             if stamp_at < at + size:
-                session, sequence, first = _stamp(data, stamp_at, at + size)
+                session, sequence, first, after = _stamp(data, stamp_at, at + size)
                 if not session:
                     return None
+                if after:
+                    predecessors[len(sessions)] = after
                 sessions.append(session)
                 sequences.append(sequence)
                 first_unacked.append(first)
@@ -143,7 +151,7 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
         return None
     if at != end or (sessions and len(sessions) != len(keys)):
         return None
-    return PutColumns(keys, values, sessions, sequences, first_unacked, ttl_ms)
+    return PutColumns(keys, values, sessions, sequences, first_unacked, ttl_ms, predecessors)
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
@@ -176,8 +184,8 @@ def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
     return 0, at
 
 
-def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
-    """Returns `(session, sequence, first_unacked)` if `data[at:end]` is the field `stamp`, and otherwise zeros.
+def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
+    """Returns `(session, sequence, first_unacked, after)` if `data[at:end]` is the field `stamp`, and otherwise zeros.
 
     Raises: `IndexError` if the data is truncated.
     """
@@ -189,9 +197,12 @@ def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
                 sequence, at = _varint(data, at + 1)
                 if data[at] == 0x18:
                     first_unacked, at = _varint(data, at + 1)
+                    after = 0
+                    if at < end and data[at] == 0x20:
+                        after, at = _varint(data, at + 1)
                     if at == end:
-                        return session, sequence, first_unacked
-    return 0, 0, 0
+                        return session, sequence, first_unacked, after
+    return 0, 0, 0, 0
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:

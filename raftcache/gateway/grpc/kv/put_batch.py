@@ -38,7 +38,7 @@ from raftcache.gateway.grpc.kv.fast_encode import encode_put_results
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.status import fill_detail, status_code
-from raftcache.ids import ShardId
+from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.limits import all_fit
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in
@@ -62,8 +62,9 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     except RaftCacheError:
         return None
     owners = gateway.routes.slot_owners()
-    shards = [owners[slot] for slot in slots_in(namespace, keys)]
-    if min(shards) < 0:
+    slots = slots_in(namespace, keys)
+    shards = [owners[slot] for slot in slots]
+    if min(shards) < 0 or (puts.after and not _has_order_of_run(puts, slots)):
         return None
     # The general path refuses a forbidden put, and records that in the audit log.
     if not permissions.all_keys:
@@ -83,6 +84,16 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     ):
         return None
     return PutBatch(gateway, call, puts, by_shard, deadline_ns, namespace=namespace)
+
+
+def _has_order_of_run(puts: PutColumns, slots: list[Slot]) -> bool:
+    """Returns whether each predecessor is the batch's previous put on the same slot, as a `PutRun` implies."""
+    latest: dict[Slot, int] = {}
+    for position, slot in enumerate(slots):
+        if position in puts.after and puts.after[position] != latest.get(slot):
+            return False
+        latest[slot] = puts.sequences[position]
+    return True
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
