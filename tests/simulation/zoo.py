@@ -1021,6 +1021,11 @@ def no_dedup(patch: Patches) -> None:
     patch.set(SessionTable, "admit", forgetful)
 
 
+@_bug("a write is applied before its predecessor", "the order of a pipeline", "retried pipelines")
+def predecessor_ignored(patch: Patches) -> None:
+    patch.set(SessionTable, "order_refusal", lambda self, session, stamp: None)
+
+
 @_bug("a session forgets one reply more than was acknowledged", "off by one; found by review", "retried pipelines")
 def one_reply_too_many(patch: Patches) -> None:
     acknowledge = SessionTable._acknowledge

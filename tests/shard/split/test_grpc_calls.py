@@ -198,3 +198,20 @@ def test_quota_moves_between_the_children_within_the_limit() -> None:
         return held == 9
 
     nodes.until(fills_the_namespace, "the lower child to hold all but one key")
+
+
+def test_pipelined_writes_follow_a_leader_that_moves() -> None:
+    """Three writes are on their way to the old leader when three more are sent. All succeed, in order."""
+    nodes = SplitCluster()
+    nodes.make_leader(nodes[1])
+    pipeline = Client(MemoryNode(shards=1), gateway=gateway_of(nodes[2]))
+    increments = [kv_pb2.Operation(increment=kv_pb2.IncrementRequest(key=b"n", delta=1))] * 3
+    nodes.hold_calls = lambda call: call.kind == FORWARD.number
+    pipeline.request(1, *increments)
+    nodes.make_leader(nodes[2])
+    pipeline.request(2, *increments)
+    assert nodes.held
+    continue_until(nodes, lambda call: False)
+    nodes.until(lambda: len(pipeline.received) == 2, "both responses")
+    responses = sorted(pipeline.received, key=lambda response: response.request_id)
+    assert list(range(1, 7)) == [result.increment.value for each in responses for result in each.results]

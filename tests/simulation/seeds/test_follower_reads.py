@@ -1,8 +1,10 @@
-"""Reads at followers and of cold pages under the simulator's faults, and the broken builds that it must catch."""
+"""Reads at followers, cold pages and pipelines under the simulator's faults, and the broken builds that it must catch."""
+
+from dataclasses import replace
 
 import pytest
 
-from tests.simulation.faults.plan import reading_at_followers, reading_cold_pages
+from tests.simulation.faults.plan import Plan, reading_at_followers, reading_cold_pages
 from tests.simulation.search import assert_caught, assert_passes_with
 
 
@@ -49,3 +51,21 @@ def test_waiting_for_pages_keeps_order_and_linearizability() -> None:
 def test_broken_parking_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in the waiting for pages violates the expected invariant."""
     assert_caught(bug, reading_cold_pages, by=invariant)
+
+
+def pipelining(seed: int) -> Plan:
+    """Returns a plan with two pipelines, in which leaders and members change."""
+    return replace(reading_at_followers(seed, 4_000), clients=0, pipelines=2, pipeline_window=8)
+
+
+@pytest.mark.slow
+def test_pipelined_writes_keep_their_order() -> None:
+    """The shard holds back writes in a session, the gateway repeats those without one, and no invariant is violated."""
+    assert_passes_with(["writes refused before their predecessor", "pipelined writes repeated"], pipelining)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_shard_that_ignores_predecessors_is_caught() -> None:
+    """Its writes get revisions out of order."""
+    assert_caught("predecessor_ignored", pipelining, by="pipelined writes")

@@ -150,7 +150,7 @@ class BatchRunner:
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self._refusals: list[Reply] = []
-        """The errors, delivered in a later iteration, of operations whose permission was revoked while they waited."""
+        """The errors, delivered in a later iteration, of waiting operations that were overtaken or lost their permission."""
         self.unfinished_bytes = 0
         """The bytes of the values that this runner holds in the responses of incomplete batches."""
 
@@ -208,6 +208,7 @@ class BatchRunner:
         """Submits the operations that no longer wait for earlier ones on their slot, if the client may still run them."""
         gateway = self._gateway
         ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
+        self._refusals += self._sequencer.take_refusals()
         if self._refusals and not self._deferred:
             self._deferred = True
             gateway.budget.defer(self._resume)

@@ -189,7 +189,10 @@ class PutBatch:
             assert sequencer is not None, f"the put at {positions} was retried without a sequencer"
             if sequencer.on_reply(slot_in(self._namespace, self._puts.keys[positions[0]]), reply):
                 self._store_results(positions, reply)
-            return sequencer.take_ready()
+            released: list[Request] = []
+            for refusal in sequencer.take_refusals():
+                released += self.on_reply(refusal.token.positions, refusal)
+            return released + sequencer.take_ready()
         failure = failure_of(reply)
         if failure is not None and _needs_single_retries(failure, stamped=bool(self._puts.sessions)):
             if isinstance(failure, PutResultsDiffer):

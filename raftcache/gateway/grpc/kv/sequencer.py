@@ -5,7 +5,7 @@
 
 Rules of this file:
 - It is pure: requests go in and come out. The owner submits `take_ready()` to the node, and reports each reply by
-  `on_reply`.
+  `on_reply`, including those of `take_refusals()`.
 - Reads of one slot run concurrently, and so do writes. But a read waits for the writes before it, and a write for the
   reads before it. Otherwise a linearizable read could miss a write that is still in flight.
 - Concurrent reads may overtake each other, as when one goes to the leader or waits for a log entry. A result that comes
@@ -15,10 +15,11 @@ Rules of this file:
   which forbids that. A write that is alone on its slot may still be retried, which hides a change of leaders from the
   caller; writes that arrive meanwhile wait for its reply.
 - Concurrent writes all go to one shard, so that none reaches a new shard while an earlier one waits at the shard that is
-  being split. Those that the closed shard refuses are sent again, in order. The first goes alone, because the node
-  then keeps it until it knows the new shard.
+  being split. They also leave together, so that none reaches a new leader while an earlier one is at the old leader.
+- Writes that a closed shard or a former leader refuses are sent again, in order. The first goes alone, because the node
+  then keeps it until it knows where to go. If a later write may have taken effect, the refusal is final instead.
 - A write in a session goes to the session's shard, and only its client can repeat it elsewhere. So it never runs
-  concurrently with a write that has no session.
+  concurrently with a write that has no session. The shard keeps the order of such repeats (`SessionStamp.after`).
 
 The order is by slot, not by key, because a transaction has several keys but one slot. With 16,384 slots, unrelated keys
 rarely wait for each other. A pinned namespace has one slot, so all its operations take effect in order, as in one
@@ -30,7 +31,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftcache.errors import RaftCacheError, WrongShard
+from raftcache.errors import NotLeader, RaftCacheError, Unavailable, WrongShard
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import STATE_VERSION_MIN, Consistency, Reply, Request, state_version
 
@@ -56,6 +57,10 @@ class _ConcurrentRequests:
     def accept(self, reply: Reply) -> bool:
         """Returns whether `reply` is final. Otherwise its request stays in `requests`."""
         raise NotImplementedError
+
+    def take_overtaken(self) -> list[Reply]:
+        """Returns the replies that `accept` has rejected, and that later ones have made final. None may be in flight."""
+        return []
 
 
 class _ConcurrentReads(_ConcurrentRequests):
@@ -85,24 +90,43 @@ class _ConcurrentReads(_ConcurrentRequests):
 
 
 class _ConcurrentWrites(_ConcurrentRequests):
-    """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated after its split."""
+    """Writes that are marked `ordered`. If `shard` is given, they all go there, and are repeated after its split. With
+    `awaits_leader` they are also repeated after a change of its leader.
+    """
 
-    def __init__(self, shard: ShardId | None) -> None:
+    def __init__(self, shard: ShardId | None, *, awaits_leader: bool) -> None:
         super().__init__()
         self._shard = shard
+        self._awaits_leader = awaits_leader
+        self._positions: dict[object, int] = {}
+        self._last_effect = -1
+        """The position of the last write that the shard may have executed."""
+        self._refusals: list[Reply] = []
 
     def add(self, request: Request) -> None:
         request.ordered = True
         if self._shard is not None:
             request.shard = self._shard
+            self._positions[request.token] = len(self._positions)
             self.requests[request.token] = request
 
     def accept(self, reply: Reply) -> bool:
-        if self._shard is not None:
-            if isinstance(reply.result, WrongShard):
-                return False
-            del self.requests[reply.token]
+        if self._shard is None:
+            return True
+        result, position = reply.result, self._positions[reply.token]
+        if not (isinstance(result, RaftCacheError) and result.definite and result.retryable):
+            self._last_effect = max(self._last_effect, position)
+        elif isinstance(result, WrongShard):
+            return False  # A closed shard accepts none of the later writes either.
+        elif self._awaits_leader and isinstance(result, (NotLeader, Unavailable)) and position > self._last_effect:
+            self._refusals.append(reply)
+            return False
+        del self.requests[reply.token]
         return True
+
+    def take_overtaken(self) -> list[Reply]:
+        refusals, self._refusals = self._refusals, []
+        return [each for each in refusals if self._positions[each.token] < self._last_effect]
 
 
 @dataclass(slots=True)
@@ -129,6 +153,8 @@ class _SlotQueue:
     """
     repeated_reads: int = 0
     """About how many repeated reads have no final reply yet. While there are any, a repeat shrinks `read_window`."""
+    has_leader: bool = True
+    """False from when a lone request has found no leader until the next result. Repeats would only delay errors then."""
 
 
 class SlotSequencer:
@@ -138,13 +164,14 @@ class SlotSequencer:
     node to retry them.
     """
 
-    __slots__ = ("_queues", "_ready", "_round", "_slot_owners")
+    __slots__ = ("_queues", "_ready", "_refusals", "_round", "_slot_owners")
 
     def __init__(self, slot_owners: Callable[[], Sequence[ShardId]]) -> None:
         """`slot_owners` returns the shard that owns each slot, or -1."""
         self._slot_owners = slot_owners
         self._queues: dict[Slot, _SlotQueue] = {}
         self._ready: list[Request] = []
+        self._refusals: list[Reply] = []
         self._round = 0
 
     def admit(self, request: Request) -> None:
@@ -164,12 +191,16 @@ class SlotSequencer:
         """Records the reply to one request on `slot`. Once none is in flight, the next reads or writes become ready.
 
         Returns True if the reply is final. Otherwise the request will be sent again: it is a read whose result is
-        out of order, or a write whose slot a split has moved.
+        out of order, or a write whose shard or leader has changed. The latter may come from `take_refusals` instead.
         """
         queue = self._queues[slot]
         queue.in_flight -= 1
         assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
         is_final = True
+        if not isinstance(reply.result, RaftCacheError):
+            queue.has_leader = True
+        elif queue.concurrent is None:
+            queue.has_leader = not isinstance(reply.result, (NotLeader, Unavailable))
         if queue.concurrent is None or queue.concurrent.accept(reply):
             queue.read_window += 1
             queue.repeated_reads = max(0, queue.repeated_reads - 1)
@@ -183,6 +214,10 @@ class SlotSequencer:
         """Makes the next requests on an idle `slot` ready. Those that must be repeated go first."""
         concurrent, goes_alone = queue.concurrent, False
         if concurrent is not None and concurrent.must_repeat:
+            if overtaken := concurrent.take_overtaken():
+                queue.in_flight = len(overtaken)
+                self._refusals += overtaken
+                return
             queue.waiting.extendleft([_new_attempt(each) for each in reversed(concurrent.requests.values())])
             if queue.kind == _READ:
                 if queue.repeated_reads:
@@ -206,7 +241,7 @@ class SlotSequencer:
             return False
         if kind == _READ:
             return queue.in_flight < queue.read_window
-        return queue.lone is None or queue.round == self._round
+        return queue.round == self._round or (kind == _SESSION_WRITE and queue.lone is None)
 
     def _join(self, queue: _SlotQueue, request: Request) -> None:
         """Lets `request` run alongside the requests in flight on its slot."""
@@ -216,7 +251,10 @@ class SlotSequencer:
                 queue.concurrent = _ConcurrentReads()
             else:
                 owner = self._slot_owners()[request.slot] if queue.kind == _WRITE else -1
-                queue.concurrent = _ConcurrentWrites(ShardId(owner) if owner >= 0 else None)
+                shard = ShardId(owner) if owner >= 0 else None
+                # A batch with an idempotency key is repeated by its client.
+                awaits_leader = queue.has_leader and request.idempotency is None
+                queue.concurrent = _ConcurrentWrites(shard, awaits_leader=awaits_leader)
             queue.concurrent.add(queue.lone)
             queue.lone = None
         queue.concurrent.add(request)
@@ -228,6 +266,11 @@ class SlotSequencer:
         ready, self._ready = self._ready, []
         self._round += 1
         return ready
+
+    def take_refusals(self) -> list[Reply]:
+        """Removes and returns the refusals of writes that cannot be repeated after all."""
+        refusals, self._refusals = self._refusals, []
+        return refusals
 
     def drop_waiting(self) -> None:
         """Drops all requests that `take_ready` has not returned yet. It is called when the stream has ended."""

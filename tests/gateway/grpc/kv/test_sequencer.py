@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import Unavailable, WrongShard
+from raftcache.errors import NotLeader, OutcomeUnknown, Unavailable, WrongShard
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.ids import Index, Revision, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
@@ -99,7 +99,7 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     assert [False, True, True] == [request.ordered for request in (lone, *later)]
     joining = write()
     order.admit(joining)
-    assert order.take_ready() == [joining], "ordered writes let further ones join"
+    assert order.take_ready() == [], "it might reach another leader than those in flight"
 
 
 @pytest.mark.parametrize("stale", [None, 0])
@@ -182,6 +182,35 @@ def test_the_first_write_that_a_split_refuses_is_repeated_alone() -> None:
     (retry,) = order.take_ready()
     assert (0, None, False) == (retry.token, retry.shard, retry.ordered)
     assert (9, 7, "trace") == (retry.deadline_ns, retry.namespaces_epoch, retry.traceparent)
+
+
+def writing(count: int) -> SlotSequencer:
+    """Returns a sequencer with `count` writes in flight, whose tokens count from 0."""
+    order = SlotSequencer(lambda: [ShardId(1)] * 3)
+    for token in range(count):
+        order.admit(write(token=token))
+    order.take_ready()
+    return order
+
+
+@pytest.mark.parametrize("second", [DONE.result, OutcomeUnknown("lost")])
+def test_an_overtaken_write_is_not_repeated(second: WriteResult | OutcomeUnknown) -> None:
+    """Its refusal becomes final, and only the write behind the one that may have taken effect is sent again."""
+    order = writing(3)
+    replies = [Reply(token, result) for token, result in enumerate([NotLeader("no"), second, NotLeader("no")])]
+    assert [False, True, False] == [order.on_reply(A, reply) for reply in replies]
+    assert ([], replies[:1]) == (order.take_ready(), order.take_refusals())
+    assert order.on_reply(A, replies[0])
+    assert [2] == [each.token for each in order.take_ready()]
+
+
+def test_writes_are_repeated_only_once_while_there_is_no_leader() -> None:
+    """After the first one has waited for a leader in vain, the refusals of the others are final."""
+    order = writing(3)
+    assert not any(order.on_reply(A, Reply(token, Unavailable("no leader"))) for token in range(3))
+    for tokens in ([0], [1, 2]):
+        assert tokens == [each.token for each in order.take_ready()]
+        assert all(order.on_reply(A, Reply(token, Unavailable("no leader"))) for token in tokens)
 
 
 def test_nothing_is_released_after_the_stream_ends() -> None:

@@ -5,6 +5,9 @@ Every reply carries its shard's revision, so the replies claim one order of all 
 order, each command must give the reply that it got, and the keys must end as the dict has them. A command that was
 applied twice, or not at all, changes what a later one finds.
 
+Every second client names each command's predecessor, so its commands must take effect in the order of sending. Such a
+client also sends increments without a session through a node's `SlotSequencer`, which must keep their order too.
+
 To test deduplication, duplicates of commands arrive long after their replies were acknowledged. With cold pages,
 the clients also send pipelined reads, of which none may see an older revision than the one before.
 """
@@ -18,7 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
+from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow, WrongShard
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Reply, Request
@@ -30,6 +33,7 @@ from raftcache.statemachine.operations import (
     Delete,
     Get,
     GetResult,
+    Increment,
     OpenSession,
     Put,
     Result,
@@ -59,6 +63,13 @@ class _Sent:
     start_ns: int
     end_ns: int = 0
     result: WriteResult | TransactionResult | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _ListSink:
+    """A `ReplySink` for several requests."""
+
+    deliver: Callable[[list[Reply]], None]
 
 
 @dataclass(slots=True)
@@ -92,6 +103,10 @@ class Pipeline:
 
     def _keys(self) -> list[bytes]:
         return [b"{pipe%d.%d}%s" % (self.number, self.generation, name) for name in (b"a", b"b")]
+
+    @property
+    def _is_ordered(self) -> bool:
+        return (self.world.seed + self.number) % 2 == 1
 
     @property
     def _open_commands(self) -> list[_Sent]:
@@ -132,6 +147,8 @@ class Pipeline:
             command = _Sent(self.sequence, self._draw(), self.world.now_ns)
             self.sent.append(command)
             self._send(command, self.session)
+            if self._is_ordered and self.sequence % 4 == 0:
+                self._increment_in_order()
         if self.world.plan.cached_pages:
             self._read_in_order()
         self._later(self._go_on, self.world.plan.pause_ms_max + 1)
@@ -171,6 +188,44 @@ class Pipeline:
         send(1)
         self._later(partial(send, 2), 10)
 
+    def _increment_in_order(self) -> None:
+        """Sends two pairs of increments through one node, as a gRPC pipeline without a session does."""
+        node, revisions = self._node(), {}
+        if node is None or node.engine is None:
+            return
+        engine, key = node.engine, b"pipe%d.count" % self.number
+        slot = slot_of(key)
+        sequencer = SlotSequencer(lambda: {slot: engine.owner(slot)})
+
+        def submit_ready() -> None:
+            # One list, as from a gateway: unlike a connection, the simulated network may reorder RPCs.
+            writes, sink = sequencer.take_ready(), _ListSink(deliver)
+            if writes and node.engine is engine and not self.stopped:
+                self.world.after(0, partial(node.server.submit, writes, sink), kind=EventKind.CLIENT, node=node)
+
+        def deliver(replies: list[Reply]) -> None:
+            for reply in replies:
+                answered(reply)
+            submit_ready()
+
+        def send(*positions: int) -> None:
+            for position in positions:
+                sequencer.admit(Request(position, Increment(key, 1), slot, node.clock.monotonic_ns() + TIMEOUT_NS))
+            submit_ready()
+
+        def answered(reply: Reply) -> None:
+            if not sequencer.on_reply(slot, reply):
+                self.world.checker.count("pipelined writes repeated")
+            elif not isinstance(reply.result, RaftCacheError):
+                revisions[reply.token] = reply.result.revision
+                if [revisions[position] for position in sorted(revisions)] != sorted(revisions.values()):
+                    self.world.fail("pipelined writes", f"node {node.node} applied them at the revisions {revisions}")
+            for refusal in sequencer.take_refusals():
+                answered(refusal)
+
+        send(0, 1)
+        self._later(partial(send, 2, 3), 30)
+
     def _draw(self) -> Put | Delete | CompareAndSwap | Transaction:
         draw, (one, other) = self.random, self._keys()
         self.values += 1
@@ -194,12 +249,15 @@ class Pipeline:
             self._later(lambda: self._send(command, session))
             return
         stamp = SessionStamp(session, command.sequence, self._open_commands[0].sequence)
+        if self._is_ordered:
+            stamp.after = command.sequence - 1
 
         def answered(result: Result | RaftCacheError | None) -> None:
             if session != self.session or command.result is not None:
                 return
             if isinstance(result, (WriteResult, TransactionResult)):
                 command.result, command.end_ns = result, self.world.now_ns
+                self._check_order()
                 if self.random.random() < LATE_COPIES:
                     self._later(lambda: self._copy(command, stamp), 2_000)
             elif isinstance(result, WrongShard):
@@ -212,6 +270,8 @@ class Pipeline:
                 self.generation += 1
                 self._later(self._open)
             else:
+                if isinstance(result, SessionWindow) and stamp.after:
+                    self.world.checker.count("writes refused before their predecessor")
                 # After an error or a timeout, retry the command, even if the client has stopped.
                 self._later(lambda: self._send(command, session))
 
@@ -239,6 +299,11 @@ class Pipeline:
         return self.random.choice(up) if up else None
 
     # --- The check ----------------------------------------------------------------------------------------------------
+
+    def _check_order(self) -> None:
+        revisions = [command.result.revision for command in self.sent if command.result is not None]
+        if self._is_ordered and revisions != sorted(revisions):
+            self.world.fail("pipelined writes", f"pipeline {self.number} got the revisions {revisions[-10:]}")
 
     def problems(self) -> list[str]:
         """Returns what is wrong with the replies and the final values, or that replies are missing. Call it after the
