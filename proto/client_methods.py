@@ -74,7 +74,7 @@ class PipelineMethods:
     """The generated methods of `Pipeline`. Each enqueues one operation and returns a future of its result."""
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
-        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
+        """Queues an operation for sending, and returns the future of its result."""
         raise NotImplementedError
 ''',
     "AsyncPipelineMethods": '''
@@ -82,7 +82,7 @@ class AsyncPipelineMethods:
     """The generated methods of `AsyncPipeline`. Each enqueues one operation and returns a future of its result."""
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
-        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
+        """Queues an operation for sending, and returns the future of its result."""
         raise NotImplementedError
 ''',
 }

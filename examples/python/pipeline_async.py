@@ -15,7 +15,7 @@ COUNT = 500
 async def main() -> None:
     endpoints = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7400"
     async with raftcache.AsyncClient(endpoints, timeout=30) as rc:
-        # Many writes are in flight on one stream, and each has its own result.
+        # Many writes are in flight at once, and each has its own result.
         async with rc.pipeline() as pipeline:
             futures = [await pipeline.put(f"example/item/{number:04}", b"%d" % number) for number in range(COUNT)]
         failed = [future for future in futures if future.exception() is not None]

@@ -13,7 +13,7 @@
 - `methods`: the methods of both clients and both pipelines, generated from `model.ops` and `flows.calls`.
 - `sync_driver`: runs flows in a thread.
 - `async_driver`: runs flows in an asyncio task.
-- `pipelines`: `Pipeline` and `AsyncPipeline`, which send many operations on one stream.
+- `pipelines`: `Pipeline` and `AsyncPipeline`, which send many operations in the background.
 - `watch`: `Watch` and `AsyncWatch`, which yield the changes of keys.
 - `watch_stream`: the stream behind a watch, which reconnects and resumes.
 - `lock_contexts`: the `with` blocks and decorators of leases, locks and elections.

@@ -300,7 +300,7 @@ class SyncMethods:
     ) -> list[Any]:
         """Runs many independent operations, and returns a result or an error for each, in their order.
 
-        The batch is not atomic. Operations on one key take effect in the order given, one after the other.
+        The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
         """
         from raftcache.client.flows import calls
 
@@ -731,7 +731,7 @@ class AsyncMethods:
     ) -> list[Any]:
         """Runs many independent operations, and returns a result or an error for each, in their order.
 
-        The batch is not atomic. Operations on one key take effect in the order given, one after the other.
+        The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
         """
         from raftcache.client.flows import calls
 
@@ -903,7 +903,7 @@ class PipelineMethods:
     """The generated methods of `Pipeline`. Each enqueues one operation and returns a future of its result."""
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
-        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
+        """Queues an operation for sending, and returns the future of its result."""
         raise NotImplementedError
 
     def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "Future[Entry | None]":
@@ -1107,7 +1107,7 @@ class AsyncPipelineMethods:
     """The generated methods of `AsyncPipeline`. Each enqueues one operation and returns a future of its result."""
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
-        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
+        """Queues an operation for sending, and returns the future of its result."""
         raise NotImplementedError
 
     async def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "asyncio.Future[Entry | None]":

@@ -47,8 +47,6 @@ class SyncMessageStream(Generic[Request, Response]):
     def __init__(self, stream: BlockingStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
         self._method = method
-        self.drain = stream.drain
-        self.end = stream.end
         self.cancel = stream.cancel
 
     @property

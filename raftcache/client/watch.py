@@ -284,7 +284,7 @@ class AsyncWatch(_EventBuffer):
 
     async def _read(self) -> None:
         """Waits until more responses arrive, and buffers their events."""
-        self._fill(await self._stream.read(await self._driver.transport.channels()))
+        self._fill(await self._stream.read(self._driver.transport))
 
 
 def _parse_event(message: watch_pb2.WatchEvent, shard: int) -> Event:

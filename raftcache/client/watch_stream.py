@@ -21,8 +21,7 @@ from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.sync_driver import SyncDriver, SyncMessageStream
-from raftcache.client.transport.async_transport import AsyncMessageStream
-from raftcache.client.transport.http2.asyncio_channel import Http2Channels
+from raftcache.client.transport.async_transport import AsyncMessageStream, AsyncTransport
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Compacted, Unavailable
 from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse
@@ -148,7 +147,7 @@ class _ResumeState:
 class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
-    async def read(self, channels: Http2Channels) -> list[WatchResponse]:
+    async def read(self, transport: AsyncTransport) -> list[WatchResponse]:
         """Waits for the next complete response, reconnecting as necessary, and returns its fragments.
 
         Raises: `Compacted`, `Unavailable`, `ClientClosed`, or the error with which the node refused the watch.
@@ -158,14 +157,14 @@ class AsyncResumingStream(_ResumeState):
                 await asyncio.sleep(pause)
             self._require_open()
             try:
-                response = await self._next(channels)
+                response = await self._next(transport)
             except TimeoutError:
                 self._on_silence()
                 continue
             if responses := self._on_response(response, self._stream.failure):
                 return responses
 
-    async def _next(self, channels: Http2Channels) -> WatchResponse | None:
+    async def _next(self, transport: AsyncTransport) -> WatchResponse | None:
         """Returns the next response, or None if the stream has ended. It opens a stream if there is none. Raises:
         `TimeoutError` if the stream stays silent.
         """
@@ -173,19 +172,18 @@ class AsyncResumingStream(_ResumeState):
         try:
             async with asyncio.timeout(SILENCE_SECONDS - self._silent_seconds):
                 if self._cancel is None:
-                    await self._open(channels)
+                    await self._open(transport)
                 return await self._stream.read()
         finally:
             self._on_waited(began)
 
-    async def _open(self, channels: Http2Channels) -> None:
+    async def _open(self, transport: AsyncTransport) -> None:
         """Opens a new stream, which resumes after the last position that was received."""
         self._authorization = self._core.authorization.current()
-        opened = channels.open_stream(
-            self._choose_endpoint(), WATCH.path, self._core.routes.cluster, self._authorization
+        self._stream: AsyncMessageStream[WatchRequest, WatchResponse] = await transport.open_stream(
+            self._choose_endpoint(), WATCH, self._core.routes.cluster, self._authorization
         )
-        self._stream: AsyncMessageStream[WatchRequest, WatchResponse] = AsyncMessageStream(opened, WATCH)
-        self._cancel = opened.cancel
+        self._cancel = self._stream.cancel
         try:
             await self._stream.write(WatchRequest(create=self._create))
         except asyncio.CancelledError:

@@ -14,7 +14,6 @@ import pytest
 
 from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client
-from raftcache.errors import RaftCacheError, Unavailable
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 
@@ -67,7 +66,7 @@ class Storm:
         with (
             self.client(endpoints) as rc,
             self.client(endpoints, sessions=False) as bare,
-            self.client(leader.address, routing="gateway") as of_leader,
+            self.client(leader.address) as of_leader,
             ThreadPoolExecutor(2 * WORKERS + 2) as pool,
         ):
             running = [pool.submit(self.count_in_thread, rc) for _ in range(WORKERS)]
@@ -106,9 +105,9 @@ class Storm:
             return next(node for node in self.cluster.nodes if node.address == address)
 
     def wait_for_work(self) -> None:
-        """Until each has counted some more; the pipeline ends with its node."""
+        """Until each has counted some more."""
         then = [tally.done for tally in self.tallies]
-        pairs = list(zip(self.tallies[:3], then, strict=False))
+        pairs = list(zip(self.tallies, then, strict=True))
         wait_until(lambda: all(tally.done > before + 20 for tally, before in pairs), "more increments of each kind")
 
     def count_in_thread(self, rc: Client) -> None:
@@ -147,26 +146,11 @@ class Storm:
                 group.create_task(work(rc, batches=number % 3 == 0), name=f"worker-{number}")
 
     def count_in_pipeline(self, rc: Client) -> None:
-        """Until its node is gone."""
-        tally, futures = self.pipeline, self.futures
         with rc.pipeline(window=50) as pipeline:
-            state = pipeline._state
-            assert state is not None
-            self.pipeline_is_full = lambda: not (state.can_enqueue() or state._queue)
-            try:
-                while not self.stopping:
-                    futures.append(pipeline.incr(tally.key))
-            except Unavailable:
-                pass
-        for future in futures:
-            error = future.exception(TIMEOUT_SECONDS)
-            if error is None:
-                tally.add()
-            elif isinstance(error, AmbiguousResult):
-                tally.doubt()
-            else:
-                assert isinstance(error, RaftCacheError)
-                assert error.definite, error
+            self.pipeline_is_full = lambda: not pipeline._state._room
+            while not self.stopping:
+                self.futures.append(pipeline.incr(self.pipeline.key))
+                self.futures[-1].add_done_callback(lambda _: self.pipeline.add())
 
 
 @pytest.fixture(scope="module")
@@ -196,12 +180,9 @@ def test_without_sessions_unknown_outcomes_are_reported(storm: Storm) -> None:
     assert tally.done <= tally.stored <= tally.done + tally.ambiguous
 
 
-def test_a_pipeline_whose_node_is_killed_is_ambiguous_where_it_must_be(storm: Storm) -> None:
-    """Acknowledged increments are applied, ambiguous ones may be, and refused ones are not."""
-    tally = storm.pipeline
-    assert tally.done > 0
-    assert tally.ambiguous > 0, "nothing was under way"
-    assert tally.done <= tally.stored <= tally.done + tally.ambiguous
+def test_a_pipeline_whose_node_is_killed_goes_on_in_order(storm: Storm) -> None:
+    """Each increment succeeds, and counts once."""
+    assert list(range(1, storm.pipeline.stored + 1)) == [future.result(0) for future in storm.futures]
 
 
 def test_the_same_client_works_on_with_the_node_that_came_back(storm: Storm) -> None:

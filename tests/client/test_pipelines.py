@@ -1,4 +1,4 @@
-"""Pipelines on real streams: order, windows, and what a broken one leaves behind."""
+"""Pipelines on a real cluster: order, windows, and what an aborted one leaves behind."""
 
 import asyncio
 import threading
@@ -9,7 +9,7 @@ import pytest
 
 from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
@@ -18,12 +18,6 @@ from tests.framework.processes.cluster import Cluster
 def name() -> str:
     """A prefix of this test's own: the cluster is shared."""
     return uuid.uuid4().hex[:12]
-
-
-@pytest.fixture(autouse=True)
-def leaders_stay(cluster: Cluster) -> None:
-    """What a pipeline has under way while a leader moves is refused: its order counts, so no node tries it again."""
-    cluster.wait_preferred_leaders()
 
 
 @pytest.mark.slow
@@ -112,7 +106,7 @@ def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
             futures = [pipeline.incr(name) for _ in range(50)]
             raise ZeroDivisionError
     for future in futures:
-        assert isinstance(future.exception(TIMEOUT_SECONDS), AmbiguousResult | Unavailable | None)
+        assert isinstance(future.exception(TIMEOUT_SECONDS), AmbiguousResult | ClientClosed | None)
 
 
 async def test_an_exception_leaves_without_waiting_with_asyncio(cluster: Cluster, name: str) -> None:
@@ -123,18 +117,18 @@ async def test_an_exception_leaves_without_waiting_with_asyncio(cluster: Cluster
                 futures = [await pipeline.incr(name) for _ in range(50)]
                 raise ZeroDivisionError
         for future in futures:
-            assert isinstance(future.exception(), AmbiguousResult | Unavailable | None)
+            assert isinstance(future.exception(), AmbiguousResult | ClientClosed | None)
 
 
 def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(cluster: Cluster, name: str) -> None:
-    """Closing the client aborts the stream, so writes in flight end as ambiguous."""
+    """Closing the client aborts its calls, so writes in flight end as ambiguous."""
     rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     with rc.pipeline() as pipeline:
         futures = [pipeline.incr(name) for _ in range(500)]
         rc.close()
         errors = [future.exception(TIMEOUT_SECONDS) for future in futures]
-        assert {type(error) for error in errors} <= {AmbiguousResult, Unavailable, type(None)}
-        with pytest.raises(Unavailable):
+        assert {type(error) for error in errors} <= {AmbiguousResult, ClientClosed, type(None)}
+        with pytest.raises(ClientClosed):
             while True:
                 pipeline.incr(name)
 
@@ -162,7 +156,7 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str) -
 async def test_requests_for_another_cluster_are_refused(
     cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Single requests and pipelines carry the cluster id, with both clients."""
+    """Single requests and streams carry the cluster id, with both clients."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         rc.put(name, b"before")
         routes = rc._current_driver().core.routes
@@ -177,8 +171,8 @@ async def test_requests_for_another_cluster_are_refused(
         monkeypatch.setattr(
             channels, "open_stream", lambda at, path, which, _: meant.append(which) or open_stream(at, path, which)
         )
-        with rc.pipeline() as pipeline:
-            pipeline.get(name).result()
+        with rc.watch(name):
+            pass
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc_of_loop:
         found_of_loop = rc_of_loop._current_driver().transport
         open_async = found_of_loop.open_stream
@@ -187,8 +181,8 @@ async def test_requests_for_another_cluster_are_refused(
             "open_stream",
             lambda at, method, which, _: meant.append(which) or open_async(at, method, which),
         )
-        async with rc_of_loop.pipeline() as pipeline_of_loop:
-            await pipeline_of_loop.get(name)
+        async with rc_of_loop.watch(name):
+            pass
     assert [own, own] == meant
 
 

@@ -79,7 +79,7 @@ def batch(
 ) -> Flow[list[Any]]:
     """Runs many independent operations, and returns a result or an error for each, in their order.
 
-    The batch is not atomic. Operations on one key take effect in the order given, one after the other.
+    The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
     """
     return BatchRun(core, operations, timeout, consistency).run()
 
@@ -103,7 +103,9 @@ def get_many(
     found: list[Any] = [cache is not None and cache.lookup(name) for name in names]
     missed = [at for at, entry in enumerate(found) if entry is False]
     reads = [get(names[at], max_age=max_age) for at in missed]
-    outcomes = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
+    outcomes = yield from BatchRun(
+        core, reads, timeout, consistency if max_age is None else "stale", ordered=False
+    ).run()
     for at, outcome in zip(missed, outcomes, strict=True):
         if isinstance(outcome, RaftCacheError):
             raise outcome

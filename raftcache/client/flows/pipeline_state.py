@@ -1,37 +1,31 @@
-"""The state of a pipeline, without I/O: its queued operations, its requests in flight, and their outcomes.
+"""The queue of a pipeline, and the flow that sends it as one batch after another.
 
-    enqueue ──► queue ──► next_request ──► in flight ──► on_response ──► a result or an error
-                                               └───────── on_end ──────► an error: without effect, or ambiguous
+    enqueue ──► queue ──► `BatchRun`, which retries and keeps the order ──► a result or an error for each future
 
 Rules of this file:
-- nothing is retried, which keeps the order: operations on one key take effect in the order in which they were enqueued;
-- the *window* limits the operations that are enqueued and have no outcome yet. Callers wait while it is full;
-- operations that are enqueued while a request is being written are sent together in the next one;
-- a stream with an overdue response counts as broken, and `pipelines` ends it;
-- this file returns the outcome of each operation, and `pipelines` completes the futures.
+- the operations that are enqueued while a batch runs make up the next one;
+- the *window* limits the operations whose futures are not completed. Callers wait while it is full;
+- futures are completed outside of the lock, because their callbacks may block, or use the client.
 """
 
-from collections import deque
-from dataclasses import replace
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable
+from concurrent.futures import InvalidStateError
+from contextlib import nullcontext
+from threading import RLock
+from typing import Any, Protocol
 
-from raftcache.client.flows.failure import CallFailure, failure_from_detail
-from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed
-from raftcache.client.model.ops import Operation, fill_operation
-from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.errors import BatchTooLarge, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
-from raftcache.v1 import kv_pb2
+from raftcache.client.flows.batch import BatchRun
+from raftcache.client.flows.calls import ping
+from raftcache.client.flows.retry import ClientCore
+from raftcache.client.flows.sessions import ReservedSequence
+from raftcache.client.flows.steps import Flow, Waiter, WaitFor
+from raftcache.client.model.errors import AmbiguousResult, ClientClosed
+from raftcache.client.model.ops import Operation
+from raftcache.client.model.results import Outcome
+from raftcache.errors import RaftCacheError
 
-REQUEST_OPERATIONS_MAX = 250
-"""The maximum number of operations in one pipeline request: a sixteenth of what the server reads ahead, and a quarter
-of its limit for one batch.
-"""
-REQUEST_BYTES_MAX = 1 << 20
-"""The maximum bytes of keys and values in one pipeline request. A larger operation is sent alone."""
-GRACE_SECONDS = 1.0
-"""How long past a request's deadline a pipeline waits for the response. The server fails the request at the deadline,
-and that response needs time to arrive.
-"""
+IDLE_SECONDS = 3600.0
+"""The length of one wait of an idle pipeline. Any value would do, because it is woken."""
 
 
 class FutureLike(Protocol):
@@ -47,197 +41,120 @@ class FutureLike(Protocol):
         """Returns whether the future is completed or cancelled."""
 
 
-F = TypeVar("F", bound=FutureLike)
+class PipelineState:
+    """The unfinished operations and the span of one `with` block of a pipeline. It is thread-safe."""
 
-
-class _Enqueued(NamedTuple, Generic[F]):
-    """An operation in a pipeline, and the future that receives its result."""
-
-    operation: Operation[Any]
-    future: F
-
-
-class _SentRequest(NamedTuple, Generic[F]):
-    """A pipeline request in flight: its operations, and the monotonic time at which its response is overdue."""
-
-    items: list[_Enqueued[F]]
-    expires_ns: int
-
-
-class OperationOutcome(NamedTuple, Generic[F]):
-    """The result or error of one pipelined operation, with the future that is to receive it."""
-
-    future: F
-    result: Any
-    error: RaftCacheError | None
-
-    def apply(self) -> None:
-        """Completes the future with the result or error, unless it was cancelled."""
-        if self.future.done():
-            return
-        if self.error is None:
-            self.future.set_result(self.result)
-        else:
-            self.future.set_exception(self.error)
-
-
-class PipelineState(Generic[F]):
-    """The queued operations and the in-flight requests of one pipeline. It is not thread-safe."""
-
-    def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock, namespace: str = "") -> None:
-        self.endpoint = endpoint
-        self._namespace = namespace
+    def __init__(self, core: ClientCore, timeout: float, window: int, on_room: Callable[[], None]) -> None:
+        """`on_room` is called whenever `try_enqueue` may succeed again, or would raise."""
+        self._core = core
         self._timeout = timeout
-        self.response_timeout = timeout + GRACE_SECONDS
-        """The seconds after which a request's response is overdue, so that the stream counts as broken."""
-        self._window = window
-        self._clock = clock
-        self._queue: deque[_Enqueued[F]] = deque()
-        self._in_flight: dict[int, _SentRequest[F]] = {}
-        """The requests that await a response, by request id, in the order of sending."""
-        self._next_id = 1
-        self._unfinished = 0
-        """The number of enqueued operations whose futures are not completed yet."""
-        self.closing = False
-        """Whether the pipeline is being closed, and accepts no more operations."""
-        self.broken: RaftCacheError | None = None
-        """The error that ended the pipeline's stream, or None while the stream works."""
-        self.failing = False
-        """Whether the latest operation has failed in a way that another node might avoid."""
+        self._room = window
+        self._on_room = on_room
+        self._lock = RLock()
+        self._queue: list[tuple[Operation[Any], FutureLike]] = []
+        self._running: dict[int, tuple[Operation[Any], FutureLike]] = {}
+        """The unfinished operations of the current batch, by their position in it."""
+        self._idle: Waiter | None = None
+        """The event for which `run` waits while the queue is empty."""
+        self._is_closed = False
+        self._span = core.tracer.start("PIPELINE") if core.tracer.is_active() else None
+        self._endpoint = ""
+        self._enqueued = 0
 
-    def can_enqueue(self) -> bool:
-        """Returns whether `enqueue` may be called without waiting. Either the window has room, or the pipeline has
-        ended and `enqueue` will raise.
-        """
-        return self._unfinished < self._window or self.broken is not None or self.closing
-
-    def enqueue(self, operation: Operation[Any], future: F) -> None:
-        """Queues an operation, whose outcome will go to `future`. Raises: `ClientClosed`; `Unavailable` if the
-        stream is broken; `Unauthenticated` or `PermissionDenied` if that broke it. The operation is then not sent.
-        """
-        if self.closing:
-            raise ClientClosed("the pipeline is closed")
-        if self.broken is not None:
-            raise _not_sent(f"the pipeline to {self.endpoint} is broken; this was not sent", self.broken)
-        self._queue.append(_Enqueued(operation, future))
-        self._unfinished += 1
-
-    def next_request(self) -> kv_pb2.PipelineRequest | None:
-        """Returns the next request, which now counts as in flight, or None if there is nothing to send."""
-        queue = self._queue
-        if not queue or self.broken is not None:
-            return None
-        request = kv_pb2.PipelineRequest(
-            request_id=self._next_id, timeout_ms=max(1, int(self._timeout * 1000)), namespace=self._namespace
-        )
-        items: list[_Enqueued[F]] = []
-        size = 0
-        while queue and len(items) < REQUEST_OPERATIONS_MAX:
-            size += queue[0].operation.size
-            if items and size > REQUEST_BYTES_MAX:
-                break
-            item = queue.popleft()
-            fill_operation(request.operations.add(), item.operation)
-            items.append(item)
-        expires_ns = self._clock.monotonic_ns() + int(self.response_timeout * NS_PER_SECOND)
-        self._in_flight[self._next_id] = _SentRequest(items, expires_ns)
-        self._next_id += 1
-        return request
-
-    def on_response(self, response: kv_pb2.PipelineResponse) -> list[OperationOutcome[F]]:
-        """Matches a response with its request, and returns the outcome of each of its operations."""
-        sent = self._in_flight.pop(response.request_id, None)
-        if sent is None:
-            return []
-        if response.HasField("error"):
-            failure = failure_from_detail(response.error)
-            return [self._outcome_of_failure(item, failure) for item in sent.items]
-        if len(response.results) != len(sent.items):
-            short = RaftCacheError(
-                f"{self.endpoint} returned results for {len(response.results)} of {len(sent.items)} operations"
-            )
-            return [
-                self._outcome_of_failure(item, CallFailure(short, definite=False, retryable=False))
-                for item in sent.items
-            ]
-        return [
-            self._outcome_of_result(item, result) for item, result in zip(sent.items, response.results, strict=True)
-        ]
-
-    def on_end(self, failure: CallFailure | None) -> list[OperationOutcome[F]]:
-        """Marks the pipeline as broken because its gRPC stream has ended, and returns an error for each unfinished
-        operation.
-
-        `failure` is the stream's status, or None if that is OK. Writes in flight get `AmbiguousResult`, unless the
-        failure proves that they had no effect.
-        """
-        if failure is None:
-            failure = CallFailure(
-                Unavailable(f"{self.endpoint} ended the pipeline before it had sent all responses"),
-                definite=False,
-                retryable=False,
-            )
-        elif isinstance(failure.error, BatchTooLarge) and len(self._in_flight) > 1:
-            # The status does not say which message was refused. Those before it may have been executed.
-            failure = replace(failure, definite=False)
-        elif isinstance(failure.error, Unauthenticated | PermissionDenied) and not failure.unreachable:
-            # Access may have been revoked after the node had accepted the requests in flight.
-            failure = replace(failure, definite=False)
-        if self.broken is None:
-            self.broken = failure.error
-        settled = [self._outcome_of_failure(item, failure) for sent in self._in_flight.values() for item in sent.items]
-        never_sent = CallFailure(_not_sent("not sent", failure.error), definite=True, retryable=True)
-        settled += [self._outcome_of_failure(item, never_sent) for item in self._queue]
-        self._in_flight.clear()
-        self._queue.clear()
-        return settled
-
-    def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Stops counting the finished operations `settled` against the window. It is called only after their futures
-        are completed, so that slow callbacks slow down the pipeline.
-        """
-        self._unfinished -= len(settled)
-
-    def expires_in(self) -> float | None:
-        """Returns the seconds until the oldest request's response is overdue, or None if no request is in flight."""
-        for sent in self._in_flight.values():
-            return max(0.0, (sent.expires_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
-        return None
-
-    def finished(self) -> bool:
-        """Returns whether the pipeline is broken, or is closing and has completed all its operations."""
-        return (self.closing and not self._unfinished) or self.broken is not None
-
-    def _outcome_of_result(self, item: _Enqueued[F], result: kv_pb2.OperationResult) -> OperationOutcome[F]:
-        """Converts the protobuf result of one operation to its outcome."""
-        name = result.WhichOneof("result")
-        if name != item.operation.kind.field:
-            return self._outcome_of_failure(item, failure_from_detail(result.error))
-        self.failing = False
+    def connect(self) -> Flow[None]:
+        """Checks that a node responds, so that a program which ignores its futures learns of a wrong address."""
         try:
-            return OperationOutcome(item.future, item.operation.parse_result(getattr(result, name)), None)
-        except (ConditionFailed, RaftCacheError) as error:
-            return OperationOutcome(item.future, None, self._annotate(error))
+            with nullcontext() if self._span is None else self._span.as_current():
+                self._endpoint = (yield from ping(self._core, timeout=self._timeout)).address
+        except BaseException:
+            self.abort()
+            raise
 
-    def _outcome_of_failure(self, item: _Enqueued[F], failure: CallFailure) -> OperationOutcome[F]:
-        """Returns the outcome of a failed operation. A write that may have been applied gets `AmbiguousResult`."""
-        error, self.failing = failure.error, failure.retryable
-        if item.operation.kind.writes and not failure.definite:
-            error = AmbiguousResult(f"the write may have been applied: {error.message}", metadata=dict(error.metadata))
-            error.shard = failure.error.shard
-            error.__cause__ = failure.error
-        return OperationOutcome(item.future, None, self._annotate(error))
+    def try_enqueue(self, operation: Operation[Any], future: FutureLike) -> bool:
+        """Queues an operation unless the window is full, and returns whether it did. Raises: `ClientClosed`."""
+        with self._lock:
+            if self._is_closed or self._core.closed:
+                raise ClientClosed("the client is closed" if self._core.closed else "the pipeline is closed")
+            if not self._room:
+                return False
+            self._queue.append((operation, future))
+            self._room -= 1
+            self._enqueued += 1
+            self._wake()
+            return True
 
-    def _annotate(self, error: RaftCacheError) -> RaftCacheError:
-        error.node = self.endpoint
-        error.attempts = 1
-        return error
+    def close(self) -> None:
+        """Accepts no more operations. `run` ends when it has finished the others."""
+        with self._lock:
+            self._is_closed = True
+            self._wake()
 
+    def abort(self, cause: RaftCacheError | None = None) -> None:
+        """Closes the pipeline, fails its unfinished operations, and ends its span. It may be called again."""
+        with self._lock:
+            self.close()
+            running, queue, self._running, self._queue = self._running, self._queue, {}, []
+        error = cause or ClientClosed("the pipeline was ended")
+        unknown = AmbiguousResult(f"the write may have been applied: {error.message}")
+        self._complete([(future, unknown if each.kind.writes else error) for each, future in running.values()])
+        self._complete([(future, error) for _, future in queue])
+        with self._lock:
+            span, self._span = self._span, None
+        if span is not None:
+            span.end(self._endpoint, operations=self._enqueued)
 
-def _not_sent(message: str, cause: RaftCacheError) -> RaftCacheError:
-    """Returns the error for an operation that was not sent because `cause` ended its pipeline. The error is normally
-    `Unavailable`. `Unauthenticated` and `PermissionDenied` keep their type, because a new pipeline would fail in the
-    same way.
-    """
-    kind = type(cause) if isinstance(cause, Unauthenticated | PermissionDenied) else Unavailable
-    return kind(f"{message}: {cause.message}")
+    def run(self, new_waiter: Callable[[], Waiter]) -> Flow[None]:
+        """Sends the operations until the pipeline is closed and has none left."""
+        span, ambiguous = self._span, dict[int, ReservedSequence]()
+        try:
+            with nullcontext() if span is None else span.as_current():
+                while operations := (yield from self._next_batch(new_waiter)):
+                    batch = BatchRun(self._core, operations, self._timeout, "linearizable")
+                    yield from batch.run_for_pipeline(self._deliver, ambiguous)
+        except RaftCacheError as error:
+            self.abort(error)
+        finally:
+            self.abort()
+
+    def _next_batch(self, new_waiter: Callable[[], Waiter]) -> Flow[list[Operation[Any]]]:
+        """Waits for queued operations, and returns them all. It returns none at the pipeline's end."""
+        while not self._core.closed:
+            with self._lock:
+                if self._queue or self._is_closed:
+                    self._running, self._queue = dict(enumerate(self._queue)), []
+                    return [operation for operation, _ in self._running.values()]
+                idle = self._idle = new_waiter()
+            yield WaitFor(idle, IDLE_SECONDS)
+        return []
+
+    def _wake(self) -> None:
+        if self._idle is not None:
+            self._idle.set()
+            self._idle = None
+
+    def _deliver(self, outcomes: dict[int, Outcome], endpoint: str) -> bool:
+        """Completes futures of the current batch, and returns whether any others still wait."""
+        with self._lock:
+            self._endpoint, running = endpoint, self._running
+            settled = [(running.pop(at)[1], outcomes[at]) for at in sorted(outcomes) if at in running]
+        self._complete(settled)
+        return bool(self._running)
+
+    def _complete(self, settled: list[tuple[FutureLike, Outcome]]) -> None:
+        """Completes futures, and only then frees their room, so that slow callbacks slow down the pipeline."""
+        span = self._span
+        for future, outcome in settled:
+            if span is not None:
+                span.record_outcome(outcome)
+            if future.done():
+                continue
+            try:
+                if isinstance(outcome, RaftCacheError):
+                    future.set_exception(outcome)
+                else:
+                    future.set_result(outcome)
+            except InvalidStateError:
+                pass  # Another thread has just cancelled it.
+        with self._lock:
+            self._room += len(settled)
+        self._on_room()

@@ -133,7 +133,11 @@ class ClientRoutes:
         table = self.table
         if table is None or slot < 0:
             return NO_SHARD
-        return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
+        return table.slots[self.slot_in_namespace(slot) if of_key else slot]
+
+    def slot_in_namespace(self, key_slot: int) -> int:
+        """Returns the slot in which the client's namespace keeps a key that hashes to `key_slot`."""
+        return self._pinned_slot if self._pinned_slot >= 0 else key_slot
 
     def lists(self, shard: int) -> bool:
         """Returns whether the client's shard map lists `shard`. A shard leaves the map when it is split."""

@@ -605,6 +605,3 @@ BATCH = UnaryMethod(f"{SERVICE}/Batch", kv_pb2.BatchResponse.FromString)
 OPEN_SESSION = UnaryMethod(f"{SERVICE}/OpenSession", kv_pb2.OpenSessionResponse.FromString)
 CLOSE_SESSION = UnaryMethod(f"{SERVICE}/CloseSession", kv_pb2.CloseSessionResponse.FromString)
 SHARD_MAP = UnaryMethod(f"{SERVICE}/ShardMap", shard_map_pb2.ShardMapResponse.FromString)
-PIPELINE = StreamMethod[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse](
-    f"{SERVICE}/Pipeline", kv_pb2.PipelineResponse.FromString
-)

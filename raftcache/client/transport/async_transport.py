@@ -103,10 +103,6 @@ class AsyncTransport:
         channels = self._channels or await self._open_channels()
         return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster, authorization), method)
 
-    async def channels(self) -> Http2Channels:
-        """Returns the HTTP/2 channels to all nodes, created on first use. Raises: `ConfigError`, `ClientClosed`."""
-        return self._channels or await self._open_channels()
-
     async def close(self) -> None:
         """Closes all connections, which ends the calls in flight."""
         self._closed = True

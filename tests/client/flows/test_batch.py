@@ -1,4 +1,4 @@
-"""Batches are grouped by leader, settled per operation and ordered per key. The tests use no network."""
+"""Batches are grouped by leader, settled per operation and ordered per slot. The tests use no network."""
 
 from typing import Any
 
@@ -17,6 +17,7 @@ from raftcache.errors import (
     NotLeader,
     OutcomeUnknown,
     RaftCacheError,
+    RecallPending,
     SessionExpired,
     Unavailable,
     WrongShard,
@@ -148,28 +149,27 @@ def test_a_request_that_is_refused_as_a_whole_fails_all_of_it() -> None:
     assert [BatchTooLarge, BatchTooLarge, Entry] == [type(outcome) for outcome in outcomes]
 
 
-def test_operations_on_one_key_wait_for_one_another() -> None:
-    """Operations on one key are sent one after another, so a retry of the first cannot overtake the second."""
-    script = Scripted(fails(Unavailable("no leader"), None), ok, ok, ok)
-    run(script, [ops.put(IN_1[0], b"1"), ops.put(IN_1[0], b"2"), ops.put(IN_1[1], b"v"), ops.put(IN_1[0], b"3")])
-    assert [[IN_1[0], IN_1[1]], [IN_1[0]], [IN_1[0]], [IN_1[0]]] == [keys_of(call) for call in script.calls]
-    values = [operation.put.value for call in script.calls[1:] for operation in call.message.operations]
-    assert [b"1", b"2", b"3"] == values
+@pytest.mark.parametrize(("pinned", "predecessors"), [(False, [0, 1, 0]), (True, [0, 1, 2])])
+def test_each_write_names_the_one_before_it_on_its_slot(pinned: bool, predecessors: list[int]) -> None:
+    """They travel in one request. A pinned namespace is one slot."""
+    script = Scripted(ok)
+    if pinned:
+        script.table.pinned_slot = 5
+    run(script, [ops.put(key, b"v") for key in (IN_1[0], f"{{{IN_1[0]}}}2", IN_1[1])])
+    assert predecessors == [each.put.stamp.after for each in script.calls[0].message.operations]
 
 
-def test_a_transaction_waits_for_each_of_its_keys() -> None:
-    """A transaction is ordered with the operations on every key that it names."""
-    put, other = ops.put("{t}a", b"1"), ops.put("{t}b", b"1")
-    txn = ops.txn(then=[ops.get("{t}a"), ops.get("{t}b")])
+def test_writes_keep_their_numbers_while_a_later_one_may_still_arrive() -> None:
+    """Giving up the first number would let the shard apply a late attempt of the second write."""
+    script = Scripted(fails(RecallPending("cached"), OutcomeUnknown("lost")), ok)
+    run(script, [ops.put(IN_1[0], b"v")] * 2)
+    assert script.calls[0].message == script.calls[1].message
 
-    def txn_ok(call: Any) -> kv_pb2.BatchResponse:
-        response = kv_pb2.BatchResponse()
-        response.results.add().transaction.succeeded = True
-        return response
 
-    script = Scripted(ok, txn_ok)
-    run(script, [put, other, txn])
-    assert [2, 1] == [len(call.message.operations) for call in script.calls]
+def test_without_sessions_an_overtaken_write_is_not_repeated() -> None:
+    """It gets its refusal. The write behind the one that took effect is repeated."""
+    script = Scripted(fails(Unavailable("no leader"), None, Unavailable("no leader")), ok, sessions=False)
+    assert [Unavailable, PutResult, PutResult] == [type(each) for each in run(script, [ops.put("k", b"v")] * 3)]
 
 
 @pytest.mark.slow
@@ -273,5 +273,5 @@ def test_closing_during_a_map_refresh_keeps_each_outcome() -> None:
     """Of three writes, the acknowledged one has its result, the lost one is ambiguous, and the unsent one has failed."""
     script = Scripted()
     script.answers = [ok, script.lose_and_close_during_refresh]
-    outcomes = run(script, [ops.put("k", b"v") for _ in range(3)])
+    outcomes = run(script, [ops.put("k", bytes(CHUNK_BYTES)) for _ in range(3)])
     assert [PutResult, AmbiguousResult, ClientClosed] == [type(outcome) for outcome in outcomes]

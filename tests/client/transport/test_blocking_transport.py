@@ -13,20 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftcache.client.flows import pipeline_state
-from raftcache.client.model.errors import AmbiguousResult
-from raftcache.client.model.ops import PIPELINE
-from raftcache.client.pipelines import Pipeline
-from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.transport.http2 import blocking_connection, blocking_transport, reconnect
 from raftcache.client.transport.http2.blocking_pool import CHECKED_OUT_MAX, CONNECTIONS_MAX, IDLE_SECONDS_MAX
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
-from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from tests.framework.client.transport_calls import (
@@ -44,7 +37,6 @@ from tests.framework.network.raw_http2_node import (
     Peer,
     WireNode,
     answering,
-    silent,
     until,
     when_complete,
     wire_node,
@@ -170,7 +162,7 @@ async def test_a_transport_that_nobody_refers_to_ends_its_connections_and_thread
     before = background_threads()
     async with wire_node() as node:
         transport = BlockingTransport(OPTIONS)
-        transport.open_stream(node.endpoint, PIPELINE.path, "")
+        transport.open_stream(node.endpoint, "/stream", "")
         await until(lambda: node.heads)
         del transport
         gc.collect()
@@ -231,42 +223,26 @@ def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
     assert [OK_BODY] * 3 == responses
 
 
-def pipeline_error(transport: BlockingTransport, endpoint: str, timeout: float) -> BaseException | None:
-    """The error of one put in a pipeline to `endpoint`."""
-    driver: Any = SyncDriver(OPTIONS, "", transport)
-    driver.run = lambda ping: SimpleNamespace(address=endpoint)
-    with Pipeline(driver, timeout, 10) as pipeline:
-        try:
-            return pipeline.put("k", b"v").exception(TIMEOUT_SECONDS)
-        except Unavailable as error:
-            return error
-
-
-async def test_a_pipeline_ends_with_its_connection() -> None:
-    """A pipeline fails as soon as its connection ends, without waiting for the timeout."""
+async def test_a_stream_ends_with_its_connection() -> None:
+    """Its reader learns that at once, and not whether the node has got its messages."""
 
     def hang_up(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if event.data:
             peer.hang_up()
 
     async with both(hang_up) as (node, transport):
-        assert isinstance(await asyncio.to_thread(pipeline_error, transport, node.endpoint, 1e6), AmbiguousResult)
+        stream = transport.open_stream(node.endpoint, "/stream", "")
+        stream.write(b"message")
+        assert await asyncio.to_thread(stream.read, TIMEOUT_SECONDS) is None
+        assert not stream.failure.definite
 
 
-async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The write may have been applied, and the node is told that nobody waits."""
-    monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
-    async with both(silent) as (node, transport):
-        assert isinstance(await asyncio.to_thread(pipeline_error, transport, node.endpoint, 0.5), AmbiguousResult)
-        await until(lambda: node.peers[0].resets)
-
-
-async def test_a_pipeline_of_a_closed_client_leaves_nobody_waiting() -> None:
-    """Nothing reaches the node, and the operation fails."""
+async def test_a_stream_of_a_closed_client_leaves_nobody_waiting() -> None:
+    """Nothing reaches the node, and the stream fails."""
     async with both() as (node, transport):
         transport.close()
-        error = await asyncio.to_thread(pipeline_error, transport, node.endpoint, 1e6)
-        assert (True, []) == (error is not None and error.definite, node.peers)
+        stream = transport.open_stream(node.endpoint, "/stream", "")
+        assert (None, True, []) == (stream.read(TIMEOUT_SECONDS), stream.failure.definite, node.peers)
 
 
 @pytest.mark.slow

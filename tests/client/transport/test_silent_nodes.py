@@ -16,7 +16,6 @@ from raftcache import AsyncClient, Client, RaftCacheError, ops
 from raftcache.client import async_driver
 from raftcache.client.flows import leader_check
 from raftcache.client.transport.http2 import blocking_transport
-from raftcache.net.http2.errors import REFUSED_STREAM
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
 from tests.framework.client.scripted_driver import header, put_response, table
@@ -129,7 +128,7 @@ async def test_one_silent_connection_discards_all_that_a_firewall_dropped(cluste
 
 @pytest.mark.slow
 async def test_streams_and_leases_outlive_a_firewall_that_dropped_their_connections(cluster: Cluster) -> None:
-    """The watch resumes, the lease is renewed, and the pipeline fails instead of waiting for its timeout of an hour."""
+    """The watch resumes, the lease is renewed, and the pipeline retries instead of waiting for its timeout of an hour."""
 
     async def scenario(make: Callable[..., Any]) -> None:
         key = uuid.uuid4().hex
@@ -142,13 +141,13 @@ async def test_streams_and_leases_outlive_a_firewall_that_dropped_their_connecti
             ):
                 renewed_at = lease._renewed_at
                 firewall.forget()
-                future = await do(pipeline.get, "after")
+                future = await do(pipeline.get, f"{key}-absent")
                 await asyncio.to_thread(writer.put, key, b"v")
                 assert b"v" == (await do(watch.get, 15)).value
                 await until(lambda: lease._renewed_at > renewed_at or lease.lost.is_set())
                 assert not lease.lost.is_set()
                 await until(future.done)
-                assert isinstance(future.exception(), RaftCacheError)
+                assert future.result() is None
 
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as writer:
         await with_each_client(scenario)
@@ -240,30 +239,5 @@ async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch
                 await until(lambda: len(slow.writes) == 2)
                 slow.answer_last_write()
             assert 5 == (writing.result()[0] if batch else writing.result()).revision
-
-    await with_each_client(scenario)
-
-
-async def test_the_next_pipeline_leaves_a_node_that_responds_only_to_pings() -> None:
-    """The next pipeline avoids a node that acknowledges pings but serves nothing, as a partitioned node does."""
-
-    def cut_off(peer: Peer, event: HeadersReceived | DataReceived) -> None:
-        if isinstance(event, HeadersReceived):
-            event.stream.call = dict(event.headers.fields)[b":path"]
-        if event.stream.call.endswith(b"ShardMap"):
-            if event.ended:
-                peer.answer(event.stream, table().SerializeToString())
-        elif event.data and event.stream.id in peer.http2.streams:
-            peer.http2.reset(event.stream, REFUSED_STREAM)
-
-    async def scenario(make: Callable[..., Any]) -> None:
-        async with wire_node(cut_off) as one, wire_node(cut_off) as other:
-            async with entered(make([one.endpoint, other.endpoint], routing="gateway")) as rc:
-                asked = set()
-                for _ in range(2):
-                    async with entered(rc.pipeline()) as pipeline:
-                        future = await do(pipeline.get, "k")
-                    asked.add(future.exception().node)
-            assert {one.endpoint, other.endpoint} == asked
 
     await with_each_client(scenario)

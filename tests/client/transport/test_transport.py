@@ -13,27 +13,19 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from random import Random
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
 import raftcache
-from raftcache.client.flows import pipeline_state
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.steps import ClientCall
-from raftcache.client.flows.tracing import ClientTracer
-from raftcache.client.model.errors import AmbiguousResult
-from raftcache.client.model.ops import PIPELINE
+from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.pipelines import AsyncPipeline
 from raftcache.client.transport.async_transport import AsyncMessageStream, AsyncTransport, TaskCall
 from raftcache.client.transport.http2 import connection_state, deadlines, exchange, reconnect
 from raftcache.client.transport.http2.asyncio_channel import CONNECTIONS_MAX
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
-from raftcache.clock import SystemClock
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, PermissionDenied, Unavailable
 from raftcache.net import addresses, dial
 from raftcache.net.dial import dial as connected_socket
@@ -71,6 +63,8 @@ from tests.framework.network.unreachable import silent_port
 TOP = Path(__file__).parents[3]
 LOOKUPS = 33
 """One more than the threads of a loop (`concurrent.futures`: at most 32)."""
+
+PIPELINE = StreamMethod(f"{SERVICE}/Pipeline", kv_pb2.PipelineResponse.FromString)
 
 
 class InThreads:
@@ -813,28 +807,6 @@ async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:
         while await stream.read() is not None:
             responses += 1
         assert (count, None) == (responses, stream.failure)
-
-
-async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pipeline ends when a response is overdue, and its write is reported as ambiguous."""
-    monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
-
-    async def run(ping: object) -> Any:
-        return SimpleNamespace(address=pair.node.endpoint)
-
-    async with both(silent) as pair:
-        core = SimpleNamespace(
-            clock=SystemClock(),
-            routes=ClientRoutes(("a:1",), direct=False, random=Random(1)),
-            options=SimpleNamespace(namespace=""),
-            tracer=ClientTracer(""),
-            authorization=SimpleNamespace(current=lambda: ""),
-        )
-        driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)
-        async with AsyncPipeline(driver, 0.5, 10) as pipeline:
-            future = await pipeline.put("k", b"v")
-        assert isinstance(future.exception(), AmbiguousResult)
-        await until(lambda: pair.node.peers[0].resets)
 
 
 # --- The end of a program -------------------------------------------------------------------------------------------------

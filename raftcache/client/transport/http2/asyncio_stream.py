@@ -1,4 +1,4 @@
-"""The bidirectional HTTP/2 stream on an event loop, which `AsyncPipeline` and `AsyncWatch` use."""
+"""The bidirectional HTTP/2 stream on an event loop, which `AsyncWatch` uses."""
 
 from __future__ import annotations
 

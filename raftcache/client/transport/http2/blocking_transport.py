@@ -254,15 +254,6 @@ class BlockingStream(StreamState):
         """Queues a message for sending, without blocking."""
         self._change(lambda: self.queue(message))
 
-    def drain(self) -> bool:
-        """Blocks until all queued messages have been handed to the socket. Returns False if the stream has ended."""
-        with self._changed:
-            self._wait_until(self.is_drained, None)
-        return not self.done
-
-    def end(self) -> None:
-        self._change(super().end)
-
     def read(self, seconds: float) -> bytes | None:
         """Waits for the next message and returns it, or None if the stream has ended.
 

@@ -24,7 +24,7 @@ UNREAD_BYTES_MAX: Final = 4 << 20
 """The bytes of received messages that a stream buffers before it stops extending the node's flow-control window."""
 STREAM_GRACE_SECONDS: Final = 1.0
 """How long a stream keeps waiting after its connection has missed a PING. It waits longer than a unary call, because a
-pipeline cannot be retried.
+watch is costly to resume.
 """
 
 
