@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.errors import Overloaded
+from raftcache.errors import Corruption, Overloaded
 from raftcache.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -79,6 +79,21 @@ def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     servers.nodes.let_go(servers.nodes.held[0])
     servers.nodes.run()
     assert b"1" == wire.call("GET n")
+
+
+def test_no_command_overtakes_a_write_that_stays_in_doubt() -> None:
+    """The write ends as UNCERTAIN, and arrives later. The one behind it is refused, and the connection is closed."""
+    servers = RedisServers()
+    wire = servers.connect()
+    wire.call("RPUSH list 0")
+    send_held(wire, "RPUSH list 1")
+    wire.send("RPUSH list 2")
+    servers.nodes.run()
+    servers.nodes.held[0].answer(Corruption("the response is damaged"))
+    assert ["UNCERTAIN", "TRYAGAIN"] == [str(reply).split()[0] for reply in wire.replies(2)]
+    servers.nodes.let_go(servers.nodes.held[0])
+    servers.nodes.run()
+    assert (True, [b"0", b"1"]) == (wire.closed, servers.connect().call("LRANGE list 0 -1"))
 
 
 @pytest.mark.slow

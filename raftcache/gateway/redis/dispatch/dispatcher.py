@@ -332,6 +332,8 @@ class Dispatcher(SenderContext):
         if not slot_request.in_doubt and slot_request.sender.on_refused(slot_request, error):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
+            if slot_request.in_doubt and not isinstance(error, SessionExpired):
+                slot_request.client.give_up()  # An attempt may still arrive, and later commands would overtake it.
             self.fail(slot_request, error)
         elif slot_request.is_blocking():
             slot_request.deadline_ns = 0

@@ -159,12 +159,18 @@ class ClientState:
         return False
 
     def has_given_up(self) -> bool:
-        """Returns whether the client's unsent commands must be dropped: one has timed out, or the client has hung up
-        and one has waited for `HUNG_UP_WAIT_NS`. That is final, so that no command runs without those before it.
+        """Returns whether the client's unsent commands must be dropped: one has timed out or stays in doubt, or the
+        client has hung up and one has waited for `HUNG_UP_WAIT_NS`. That is final, so that no command runs without
+        those before it.
         """
         if self.connection.hung_up and not self._has_given_up:
             self._has_given_up = self.is_busy_since(self.env.gateway.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
         return self._has_given_up
+
+    def give_up(self) -> None:
+        """Drops the client's unsent commands, and closes the connection after the replies."""
+        self._has_given_up = True
+        self.connection.quit()
 
     def time_out(self, reason: str) -> None:
         """Closes the connection without a reply, because a command has waited for `redis.deadline_ms`."""
