@@ -4,8 +4,7 @@ Rules of this file:
 - A read leaves no trace. It is no hit or miss, no use for eviction, and renews no sliding TTL.
 - Values are cut here, so a response is small whatever a key holds.
 - The node that asks has checked its user's rights.
-
-Caveat: the reads are not linearizable. A leader that was deposed a moment ago may still answer.
+- A read first waits for a read index, so that a deposed leader shows no old value.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,11 +13,14 @@ from typing import Any
 
 from msgspec import Struct
 
-from raftcache.errors import NotCached, RaftCacheError, Unavailable
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.gateway.gateway import failure_of
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.server.http.console.text import abbreviated, leading_part, printable
+from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.bitmap import Bitmap
@@ -27,6 +29,7 @@ from raftcache.statemachine.collections.elements import elements_of
 from raftcache.statemachine.model.footprint import collection_footprint, footprint
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
+from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.scan import string_bytes
 
@@ -101,6 +104,8 @@ class ValuePreview(Struct):
 
 ATTEMPTS_MAX = 4 * ELEMENTS_MAX
 """How often a read is tried whose pages are not cached. Each element of a preview may take a few attempts."""
+CONFIRM_TIMEOUT_NS = 2 * NS_PER_SECOND
+"""How long a read waits for its read index. By then a leader that is cut off has stepped down."""
 CONSOLE_KEYS = Rpc(123, ListingRequest, KeyListing, timeout_ms=3000)
 """The RPC that lists keys of a shard that the receiver leads."""
 CONSOLE_VALUE = Rpc(124, PreviewRequest, ValuePreview | None, timeout_ms=3000)
@@ -115,18 +120,36 @@ class KeyReader:
 
     def serve(self) -> None:
         """Starts to respond to the key browsers of all nodes."""
-        self._node.env.rpc.serve_deferred(CONSOLE_KEYS, partial(self._respond, self._list, ATTEMPTS_MAX))
-        self._node.env.rpc.serve_deferred(CONSOLE_VALUE, partial(self._respond, self._preview, ATTEMPTS_MAX))
+        self._node.env.rpc.serve_deferred(CONSOLE_KEYS, partial(self._confirm_leader, self._list))
+        self._node.env.rpc.serve_deferred(CONSOLE_VALUE, partial(self._confirm_leader, self._preview))
 
-    def _respond(
-        self, read: Callable[[Any], Any], attempts: int, caller: NodeId, request: object, respond: OnResponse[Any]
+    def _confirm_leader(
+        self,
+        read: Callable[[Any], Any],
+        caller: NodeId,
+        request: ListingRequest | PreviewRequest,
+        respond: OnResponse[Any],
     ) -> None:
+        """Runs `_respond` after a linearizable read of no keys at this node."""
+
+        def on_reply(reply: Reply) -> None:
+            if (failure := failure_of(reply)) is None:
+                self._respond(read, ATTEMPTS_MAX, request, respond)
+            else:
+                respond(Unavailable(failure.message) if isinstance(failure, NotLeader) else failure)
+
+        nothing = Scan(b"\0", b"\0", limit=1, namespace=request.namespace)
+        deadline_ns = self._node.clock.monotonic_ns() + CONFIRM_TIMEOUT_NS
+        check = Request(None, nothing, SHARD_WIDE, deadline_ns, request.shard, local_only=True)
+        self._node.submit([check], CallbackSink(on_reply))
+
+    def _respond(self, read: Callable[[Any], Any], attempts: int, request: object, respond: OnResponse[Any]) -> None:
         """Responds with the result or the error of `read`, once the pages that it needs are loaded."""
         try:
             respond(read(request))
         except RaftCacheError as error:
             if isinstance(error, NotCached) and attempts > 1:
-                self._node.env.prefetcher.wait(partial(self._respond, read, attempts - 1, caller, request, respond))
+                self._node.env.prefetcher.wait(partial(self._respond, read, attempts - 1, request, respond))
             else:
                 respond(error)
 

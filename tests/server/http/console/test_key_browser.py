@@ -222,3 +222,14 @@ async def test_bad_parameters_and_missing_rights_are_refused() -> None:
         for query in (*invalid, "keys", "key?id=00", "keys?namespace=%ff%00"):
             status, _, body = await client.get(f"/api/v1/{query}", bearer(auth.tokens["ada"]))
             assert (400 if query in invalid else 403, ["error"]) == (status, list(json.loads(body)))
+
+
+def test_a_leader_that_is_cut_off_shows_nothing() -> None:
+    """It cannot know whether another leader has replaced its values."""
+    bench = Browsing(shards=1)
+    bench.wire.call("SET k old")
+    bench.nodes.make_leader(bench.nodes[1])
+    assert "old" == bench.show(b"k")["value"]
+    bench.nodes.isolate(bench.nodes[1])
+    with pytest.raises(Unavailable):
+        bench.show(b"k")
