@@ -4,13 +4,18 @@ import gc
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 import pytest
 
+from raftcache.errors import Corruption
 from raftcache.shard.rpc.messages import EVICTION_ORDER
 from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import data_prefix
-from raftcache.statemachine.operations import Delete
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.operations import Delete, Get, Scan
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from tests.framework.eviction.cache import CACHE, Cache, table_of
@@ -178,3 +183,31 @@ def test_loaded_order_follows_the_log_and_waits_for_its_peer(monkeypatch: pytest
     assert [] == order.victims(100)
     nodes.until(lambda: order.complete, "the requests to time out")
     assert [*KEYS[2:], KEYS[0], b"new"] == order.victims(100)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("load", [restart, rebuild, compact, fetch_snapshot])
+def test_key_that_is_lost_just_after_a_load_is_not_reported_absent(monkeypatch: pytest.MonkeyPatch, load: Load) -> None:
+    """The record vanishes after the verification, and before the state machine exists. Its first reads notice that."""
+    cache, follower = filled(monkeypatch)
+    create, outcomes = StateMachine.__init__, []
+    record_key = data_prefix(CACHE) + KEYS[-1]
+
+    def create_damaged(machine: StateMachine, records: Records, *arguments: Any) -> None:
+        record = records.get(record_key)
+        if record is not None:
+            records.delete(record_key)
+            for read, slot in ((Get(KEYS[-1], CACHE), slot_of(KEYS[-1])), (Scan(b"", namespace=CACHE), SHARD_WIDE)):
+                create(machine, records, *arguments)
+                try:
+                    outcomes.append(type(machine.read(read, slot)))
+                except Corruption:
+                    outcomes.append(Corruption)
+            records.put(record_key, record)
+        create(machine, records, *arguments)
+
+    monkeypatch.setattr(StateMachine, "__init__", create_damaged)
+    load(cache.nodes, follower)
+    settle(cache.nodes)
+    assert [Corruption, Corruption] == outcomes

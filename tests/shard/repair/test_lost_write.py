@@ -36,7 +36,7 @@ def test_increment_of_an_outdated_counter_gets_the_result_of_the_majority(leads:
 
 
 def test_a_restarted_replica_refuses_a_record_from_before_its_restart() -> None:
-    """It trusts the records that it has loaded only until it has listed them in the background."""
+    """The verification at its start has given it the checksum of every record."""
     nodes = InProcessCluster(3)
     damaged, versions = nodes.lead(), []
     for each in (b"old", b"new"):
