@@ -42,6 +42,8 @@ replaces the one that has been idle longest.
 """
 KEEP_NS: Final = 600_000 * NS_PER_MS
 """For how long copies are kept after a backup's last request, so that an operator can resume it."""
+INTERRUPTED_NS: Final = 120_000 * NS_PER_MS
+"""A backup counts as interrupted after this long without a request. That leaves time to upload a part to a slow store."""
 CATCH_UP_NS: Final = 10_000 * NS_PER_MS
 """For how long a copy waits for its replica to apply the required index. After that it fails, and the backup uses
 another replica.
@@ -110,9 +112,12 @@ class BackupCopies:
             self._release(backup)
 
     def notices(self) -> list[str]:
-        """Returns a notice for `raftcache status` if an unfinished backup holds copies on this node."""
-        shards = ", ".join(map(str, sorted({shard for (_, shard), held in self._held.items() if held.is_retained})))
-        return [f"an unfinished backup keeps the shards {shards} from reusing disk space"] if shards else []
+        """Returns a notice for `raftcache status` if an interrupted backup holds copies on this node."""
+        now_ns = self._clock.monotonic_ns()
+        idle = {backup for backup, heard_ns in self._last_request_ns.items() if now_ns - heard_ns > INTERRUPTED_NS}
+        if not any(held.is_retained for (backup, _), held in self._held.items() if backup in idle):
+            return []
+        return ["an interrupted backup holds disk space until it is resumed, or for ten minutes"]
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 

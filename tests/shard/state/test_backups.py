@@ -230,7 +230,10 @@ def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypa
     first, *_ = [copied(nodes, node, BACKUP + number) for number in range(backups.BACKUPS_MAX + 1)]
     with pytest.raises(PreconditionFailed, match="no longer"):
         ask(nodes, "read", SHARD, node.node, copy=first, offset=0)
-    assert "unfinished backup" in str(administer(nodes, node.administration.cluster()).notices)
+    assert [] == administer(nodes, node.administration.cluster()).notices, "a running backup needs no attention"
+    monkeypatch.setattr(backups, "INTERRUPTED_NS", 0)
+    nodes.tick()
+    assert "interrupted backup" in str(administer(nodes, node.administration.cluster()).notices)
     monkeypatch.setattr(backups, "KEEP_NS", 0)
     nodes.tick()
     assert [] == node.engine.backups.notices()

@@ -11,6 +11,7 @@ from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.write_gates import PACE_TICKS
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest
 from raftcache.shard.state import snapshots, write_pacer
+from raftcache.shard.state.backups import INTERRUPTED_NS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Delete
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -158,6 +159,7 @@ def test_stalled_backup_client_neither_holds_writes_nor_fills_the_disk(nodes: Bu
     assert 4 * CLIENTS == nodes.load(4)
     with pytest.raises(PreconditionFailed, match="not read for a while"):
         read()
+    nodes.follower.clock.advance_ms(INTERRUPTED_NS // 1_000_000)
     assert [] == nodes.follower.engine.write_pacer.notices() + nodes.follower.engine.backups.notices()
     assert "disk_low" not in nodes.follower.observer.names()
 
