@@ -52,7 +52,7 @@ ALERTS = (
         "NoLeader",
         "Shards have no leader and serve no requests.",
         "quorum-lost.md",
-        f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name} or {names.SHARDS_WITHOUT_QUORUM.name} > 0",
+        f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name} or sum without (kind) ({names.SHARDS_WITHOUT_QUORUM.name}) > 0",
         minutes=1,
         severity="critical",
     ),
@@ -165,7 +165,8 @@ ALERTS = (
         "LeadersFlap",
         "The average shard keeps changing its leader.",
         "slow-disk.md",
-        f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * sum without (role) ({names.NODE_REPLICAS.name})",
+        # The 1 stands for the catalog.
+        f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * (1 + sum without (role) ({names.NODE_REPLICAS.name}))",
         minutes=20,
     ),
     Alert(

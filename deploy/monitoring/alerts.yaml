@@ -5,8 +5,8 @@ groups:
     rules:
       - alert: RaftcacheNoLeader
         expr: >-
-          raftcache_node_shards_without_leader > raftcache_node_replicas_stopped or
-          raftcache_cluster_shards_without_quorum > 0
+          raftcache_node_shards_without_leader > raftcache_node_replicas_stopped or sum without (kind)
+          (raftcache_cluster_shards_without_quorum) > 0
         for: 1m
         labels:
           severity: critical
@@ -158,8 +158,8 @@ groups:
           runbook_path: docs/operating/troubleshooting.html#too-much-load
       - alert: RaftcacheLeadersFlap
         expr: >-
-          sum without (event) (increase(raftcache_events_total{event=~"leader_changed"}[10m])) > 6 * sum without (role)
-          (raftcache_node_replicas)
+          sum without (event) (increase(raftcache_events_total{event=~"leader_changed"}[10m])) > 6 * (1 + sum without
+          (role) (raftcache_node_replicas))
         for: 20m
         labels:
           severity: warning

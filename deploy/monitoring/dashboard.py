@@ -44,6 +44,7 @@ def _quota_used(what: str) -> str:
 _REQUESTS = '@rpc_duration_seconds_bucket{method=~"' + "|".join(TIMED_METHODS) + '|redis[.].+"}'
 _FAILED = '@rpc_handled_total{code!="OK"}'
 _BACKUP_AGE = "time() - max(@backup_last_success_timestamp_seconds > 0)"
+_WITHOUT_QUORUM = "max by (kind) (@cluster_shards_without_quorum)"
 _NODE, _NAMESPACE = "{{instance}}", "{{namespace}}"
 
 
@@ -57,7 +58,7 @@ def _figures() -> list[Panel]:
         _figure("Errors", "ops", errors),
         _figure("Keys", "short", "sum(@namespace_keys)"),
         _figure("Nodes up", "short", "count(@build_info)", absent="0"),
-        _figure("Shards without quorum", "short", "max(@cluster_shards_without_quorum)", red_from=1),
+        _figure("Shards without quorum", "short", _WITHOUT_QUORUM, legend="{{kind}}", red_from=1),
         _figure("Age of the last backup", "s", _BACKUP_AGE, absent="no backup"),
     ]
 
@@ -212,8 +213,8 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                 "short",
                 "`raftcache status` names them, and says what to do.",
                 {
-                    "without quorum": "max(@cluster_shards_without_quorum)",
-                    "under-replicated": "max(@cluster_shards_under_replicated)",
+                    "without quorum, {{kind}}": _WITHOUT_QUORUM,
+                    "under-replicated, {{kind}}": "max by (kind) (@cluster_shards_under_replicated)",
                 },
             ),
             _graph(
@@ -285,13 +286,15 @@ def dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _figure(title: str, unit: str, query: str, *, absent: str = "unknown", red_from: int | None = None) -> Panel:
+def _figure(
+    title: str, unit: str, query: str, *, legend: str = "", absent: str = "unknown", red_from: int | None = None
+) -> Panel:
     """Returns a panel with the current value of `query`, or with the text `absent` if it has none."""
     steps: list[dict[str, Any]] = [{"color": "text", "value": None}]
     if red_from is not None:
         steps.append({"color": "red", "value": red_from})
     defaults = {"unit": unit, "noValue": absent, "thresholds": {"mode": "absolute", "steps": steps}}
-    return _panel("stat", title, {"": query}, defaults | {"color": {"mode": "thresholds"}})
+    return _panel("stat", title, {legend: query}, defaults | {"color": {"mode": "thresholds"}})
 
 
 def _graph(title: str, unit: str, description: str, queries: dict[str, str]) -> Panel:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.output import format_bytes, plural
+from raftcache.ids import CATALOG_SHARD
 from raftcache.labels import LABELS
 
 _EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
@@ -113,12 +114,16 @@ def _content(namespace: admin_pb2.Namespace) -> str:
 def of_replica_count(cluster: admin_pb2.GetClusterResponse, count: int) -> str:
     """Returns a warning if shards would survive fewer failures with only `count` voters each, or else ""."""
     after = (count - 1) // 2
-    higher = [before for shard in cluster.shards if (before := (len(_voters(shard)) - 1) // 2) > after]
+    higher = {
+        shard: before
+        for shard, voters in _voters_by_shard(cluster).items()
+        if (before := (len(voters) - 1) // 2) > after
+    }
     if not higher:
         return ""
     return (
-        f"this leaves {plural(len(higher), 'shard')} with {plural(count, 'replica')} each, "
-        f"and lowers their failure tolerance from {max(higher)} to {after}"
+        f"this leaves {_count_shards(higher)} with {plural(count, 'replica')} each, "
+        f"and lowers their failure tolerance from {max(higher.values())} to {after}"
     )
 
 
@@ -148,11 +153,14 @@ def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], lab
         if each.node in nodes:
             for label, value in labels.items():
                 setattr(each, label, value)
-    groups = [_voters(shard) for shard in cluster.shards if not shard.closed]
+    groups = _voters_by_shard(cluster)
     for label in LABELS:
         before, after = _domains(cluster, label), _domains(changed, label)
-        risks = Counter(_risk(voters, after, label) for voters in groups if not _risk(voters, before, label))
-        if lost := [f"{plural(count, 'shard')} {risk}" for risk, count in risks.items() if risk]:
+        risks: dict[str, list[int]] = {}
+        for shard, voters in groups.items():
+            if not _risk(voters, before, label):
+                risks.setdefault(_risk(voters, after, label), []).append(shard)
+        if lost := [f"{_count_shards(shards)} {risk}" for risk, shards in risks.items() if risk]:
             return f"after this, {' and '.join(lost)}"
     return ""
 
@@ -162,16 +170,29 @@ def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[in
     replicas, or else "".
     """
     before = {each.node for each in cluster.nodes if each.state != "leaving"}
-    sizes = Counter(len(_voters(shard)) for shard in cluster.shards if not shard.closed)
+    sizes = {shard: len(voters) for shard, voters in _voters_by_shard(cluster).items()}
     for label in ("zone", "rack"):
-        if lost := sum(
-            shards
-            for voters, shards in sizes.items()
-            if _can_spread(cluster, voters, before, label)
-            and not _can_spread(cluster, voters, before - set(nodes), label)
-        ):
-            return f"after this, {plural(lost, 'shard')} would not survive the failure of a {label}"
+        at_risk = {
+            size
+            for size in set(sizes.values())
+            if _can_spread(cluster, size, before, label) and not _can_spread(cluster, size, before - set(nodes), label)
+        }
+        if lost := [shard for shard, size in sizes.items() if size in at_risk]:
+            return f"after this, {_count_shards(lost)} would not survive the failure of a {label}"
     return ""
+
+
+def _count_shards(shards: Collection[int]) -> str:
+    """Returns a phrase such as `3 shards and the catalog`."""
+    count = sum(shard != CATALOG_SHARD for shard in shards)
+    return " and ".join(
+        ([plural(count, "shard")] if count else []) + (["the catalog"] if CATALOG_SHARD in shards else [])
+    )
+
+
+def _voters_by_shard(cluster: admin_pb2.GetClusterResponse) -> dict[int, set[int]]:
+    """Returns the nodes with a voter, for the catalog and each shard that owns slots."""
+    return {each.shard: _voters(each) for each in cluster.shards if each.ranges or each.shard == CATALOG_SHARD}
 
 
 def _voters(shard: admin_pb2.Shard) -> set[int]:

@@ -64,7 +64,8 @@ class ReplicaStatus(Struct, kw_only=True):
     can_lead: bool
     """Whether the replica may campaign: it is a voter, and has its whole log and its state."""
     keys: int
-    """The number of keys in the replica's state, or -1 if it has no state."""
+    """The number of keys in the replica's namespaces, or -1 if it has no state."""
+    used_bytes: int
     state_bytes: int
     pinned_bytes: dict[int, int]
     """The bytes that the replica holds of each pinned namespace that has keys there, by the namespace's number."""
@@ -235,6 +236,7 @@ def _hot_slot(engine: Engine) -> int | None:
 def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
     raft, configuration = replica.raft, replica.raft.configuration
     log_incomplete = engine.log_refill.problem(replica)
+    used = replica.machine.namespaces.total_usage() if replica.machine is not None else None
     return ReplicaStatus(
         replica=replica.replica_id,
         shard=replica.shard,
@@ -247,7 +249,8 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         learners=configuration.learners,
         voters_outgoing=configuration.voters_outgoing,
         can_lead=raft.promotable(),
-        keys=replica.machine.key_count if replica.machine is not None else -1,
+        keys=used.keys if used else -1,
+        used_bytes=used.record_bytes if used else 0,
         state_bytes=replica.space.state_bytes,
         pinned_bytes=_pinned_bytes(replica),
         stopped=replica.stopped,

@@ -23,9 +23,12 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         return NodeSample(disk_free_bytes=disk_free_bytes)
     reads, caches = engine.pending.read_counts, engine.client_caches
     machines = [each.machine for each in engine.replicas.values() if each.machine is not None]
+    replicas = [_sample_replica(replica) for replica in engine.replicas.values()]
+    replicas += [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()]
+    for sample in replicas:
+        sample.owns_slots = sample.shard in engine.registry.owners
     return NodeSample(
-        shards=[_sample_replica(replica) for replica in engine.replicas.values()]
-        + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
+        shards=replicas,
         namespaces=_sample_namespaces(engine, node.env.activity),
         peers=_sample_peers(network),
         disk_free_bytes=disk_free_bytes,
@@ -62,8 +65,8 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         locks=_count_keys_on_leaders(engine, LOCKS),
         lock_waits=len(engine.router.lock_waits),
         cluster_shards=len(engine.registry.owners),
-        shards_without_quorum=len(engine.registry.shards_without_quorum()),
-        shards_under_replicated=len(engine.registry.under_replicated_shards()),
+        shards_without_quorum=engine.registry.shards_without_quorum(),
+        shards_under_replicated=engine.registry.under_replicated_shards(),
         jobs_open=len(engine.metadata.open_jobs()),
         jobs_stalled=len(engine.controller.stalled_jobs()),
         reads_served={"leader": reads.by_leader, "follower": reads.by_follower, "stale": reads.stale},

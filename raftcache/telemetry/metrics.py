@@ -21,6 +21,7 @@ from prometheus_client.metrics_core import Metric as MetricFamily
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.utils import floatToGoString
 
+from raftcache.ids import CATALOG_SHARD
 from raftcache.telemetry import names
 from raftcache.telemetry.names import Metric, MetricKind
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
@@ -263,11 +264,9 @@ _PEER_METRICS: tuple[tuple[Metric, Callable[[PeerSample], float]], ...] = (
 )
 
 _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
-    (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards)),
+    (names.NODE_LEADERS, lambda node: sum(sample.role == "leader" for sample in node.shards if sample.owns_slots)),
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
     (names.SHARDS, lambda node: node.cluster_shards),
-    (names.SHARDS_WITHOUT_QUORUM, lambda node: node.shards_without_quorum),
-    (names.SHARDS_UNDER_REPLICATED, lambda node: node.shards_under_replicated),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
     (names.NODE_LOG_INCOMPLETE, lambda node: sum(sample.log_incomplete for sample in node.shards)),
     (names.NODE_VERIFYING, lambda node: sum(sample.verifying for sample in node.shards)),
@@ -354,8 +353,14 @@ class NodeCollector:
             yield family
         replicas = _family(names.NODE_REPLICAS)
         for role in ROLES:
-            replicas.add_metric([role], sum(sample.role == role for sample in node.shards))
+            replicas.add_metric([role], sum(sample.role == role for sample in node.shards if sample.owns_slots))
         yield replicas
+        for metric, shards in (
+            (names.SHARDS_WITHOUT_QUORUM, node.shards_without_quorum),
+            (names.SHARDS_UNDER_REPLICATED, node.shards_under_replicated),
+        ):
+            catalog = shards.count(CATALOG_SHARD)
+            yield _labeled_family(metric, {"data": len(shards) - catalog, "catalog": catalog})
         yield _labeled_family(names.READS_SERVED, node.reads_served)
         yield _labeled_family(names.CACHE_REFUSALS, node.cache_refusals)
         yield _labeled_family(names.AUDIT_RECORDS, node.audit_records)

@@ -354,7 +354,9 @@ RAFT_FOLLOWER_LAG = _gauge(
     "raftcache_raft_follower_lag_entries", "On a leader: how far the slowest voter's log is behind.", "shard"
 )
 STATE_RECORDS = _gauge("raftcache_state_records", "Keys in this replica's state.", "shard")
-STATE_BYTES = _gauge("raftcache_state_bytes", "Bytes of this replica's live state.", "shard")
+STATE_BYTES = _gauge(
+    "raftcache_state_bytes", "Bytes of this replica's used pages on disk, without the newest writes.", "shard"
+)
 IDEMPOTENCY_BYTES = _gauge(
     "raftcache_idempotency_bytes",
     "Bytes of idempotency keys in this node's fullest shard. One user may take half of limits.idempotency_bytes_max.",
@@ -394,17 +396,21 @@ NAMESPACE_EXPIRATIONS = _scraped_counter(
 )
 
 # The node.
-NODE_REPLICAS = _gauge("raftcache_node_replicas", "Replicas on this node, by role.", "role")
-NODE_LEADERS = _gauge("raftcache_node_leaders", "Shards that this node leads.")
-NODE_LEADERLESS = _gauge("raftcache_node_shards_without_leader", "Shards on this node without a known leader.")
+NODE_REPLICAS = _gauge("raftcache_node_replicas", "This node's replicas of shards that serve slots, by role.", "role")
+NODE_LEADERS = _gauge("raftcache_node_leaders", "Shards that serve slots and that this node leads.")
+NODE_LEADERLESS = _gauge(
+    "raftcache_node_shards_without_leader", "Replicas on this node that know no leader, the catalog's included."
+)
 SHARDS_WITHOUT_QUORUM = _gauge(
     "raftcache_cluster_shards_without_quorum",
-    "Shards of the whole cluster for which this node cannot reach a majority of the voters.",
+    "Shards of the whole cluster for which this node cannot reach a majority of the voters, by kind: data or catalog.",
+    "kind",
 )
 SHARDS_UNDER_REPLICATED = _gauge(
     "raftcache_cluster_shards_under_replicated",
     "Shards of the whole cluster of which this node can reach fewer voters than the setting `replicas` asks for. "
     "A shard's leader also leaves out the voters that cannot keep up.",
+    "kind",
 )
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."

@@ -6,6 +6,8 @@ A callback from the composition root fills them in. Counters count from the star
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from raftcache.ids import ShardId
+
 
 @dataclass(slots=True)
 class ShardSample:
@@ -29,6 +31,7 @@ class ShardSample:
     state_bytes: int = 0
     full: bool = False
     """Whether the replica's state is near its size limit, `storage.shard_bytes_max`."""
+    owns_slots: bool = True
     log_incomplete: bool = False
     verifying: bool = False
     """Whether the replica's checkpoint is being checked for damage, so that it cannot use its state yet."""
@@ -98,8 +101,8 @@ class NodeSample:
     connections: int = 0
     blocked_clients: int = 0
     cluster_shards: int = 0
-    shards_without_quorum: int = 0
-    shards_under_replicated: int = 0
+    shards_without_quorum: list[ShardId] = field(default_factory=list)
+    shards_under_replicated: list[ShardId] = field(default_factory=list)
     jobs_open: int = 0
     jobs_stalled: int = 0
     reads_served: Mapping[str, int] = field(default_factory=dict)

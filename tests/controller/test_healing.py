@@ -36,7 +36,7 @@ def test_a_shard_without_a_living_replica_is_exported_by_the_other_nodes() -> No
     exported = []
     for holder in (4, 5, 6):
         nodes[holder].crash()
-        exported.append(sample_node(nodes[1].server, Mock(status=list), 0).shards_without_quorum)
+        exported.append(len(sample_node(nodes[1].server, Mock(status=list), 0).shards_without_quorum))
     assert [0, 1, 1] == exported
 
 

@@ -22,7 +22,7 @@ def finish(nodes: InProcessCluster) -> set[int]:
 
 
 def under_replicated(nodes: InProcessCluster) -> int:
-    return sample_node(nodes.lead(CATALOG).server, Mock(status=list), 0).shards_under_replicated
+    return len(sample_node(nodes.lead(CATALOG).server, Mock(status=list), 0).shards_under_replicated)
 
 
 def test_groups_go_to_five_voters_and_down_to_one_without_an_even_count() -> None:

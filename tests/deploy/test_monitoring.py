@@ -37,7 +37,7 @@ ORDINARY: Series = {
     "up": "1x20 0 0 1x40",
     "process_start_time_seconds": "-86400x60",
     "_node_shards_without_leader": "0x20 3 0x40",
-    "_cluster_shards_without_quorum": "0x20 3 0x40",
+    "_cluster_shards_without_quorum kind=data": "0x20 3 0x40",
     "_cluster_shards_under_replicated": "0x20 8x12 0x28",
     "_node_replicas_stopped": "0x60",
     "_node_replicas_log_incomplete": "0x20 1 1 0x40",
@@ -69,7 +69,7 @@ ORDINARY: Series = {
 
 TROUBLES: list[tuple[str, Series]] = [
     ("NoLeader", {"_node_shards_without_leader": "0x57 1x2"}),
-    ("NoLeader", {"_cluster_shards_without_quorum": "0x57 1x2"}),
+    ("NoLeader", {"_cluster_shards_without_quorum kind=catalog": "0x57 1x2"}),
     ("RequestsFail", {"_rpc_handled_total method=Put code=UNAVAILABLE": "0+20x60"}),
     ("DiskFull", {"_node_disk_full": "0x10 1x50"}),
     ("MemoryFull", {"_node_memory_full": "0x10 1x50"}),

@@ -212,7 +212,10 @@ def large_cluster() -> dict[str, object]:
         nodes = [info.nodes[32 * zone + (shard + zone * (shard // 32)) % 32] for zone in range(3)]
         up = [each.node for each in nodes if each.alive]
         replicas = [ReplicaInfo(1, each.node, "voter", "follower" if each.alive else "unknown") for each in nodes]
-        info.shards.append(ShardInfo(shard, [], 1, up[0] if up[1:] else 0, 1, 1, 1, len(up) - 2, replicas, keys=90_000))
+        slots = [(shard, shard + 1)] if shard else []
+        info.shards.append(
+            ShardInfo(shard, slots, 1, up[0] if up[1:] else 0, 1, 1, 1, len(up) - 2, replicas, keys=90_000)
+        )
     info.findings = [Finding("node_down", f"node {HOSTILE} does not respond")] * 500
     wave = [None if 50 < age < 60 else 3 + math.sin(age / 7) for age in range(120)]
     rate = "operations_per_second"
@@ -274,7 +277,7 @@ def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width:
         browser.click("nav [href='#cluster']")
         browser.wait_for("#events", "No events")
         browser.photograph(f"large-{scheme}")
-        assert (1001, 96) == (len(browser.texts("#map button")), len(browser.texts(".node")))
+        assert (1000, 96) == (len(browser.texts("#map button")), len(browser.texts(".node")))
         assert ["3", "777"] == browser.texts("#shards td:first-child")[:2]
         assert browser.run(FITS)
         browser.click("#shard-500")

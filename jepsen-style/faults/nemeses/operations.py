@@ -36,7 +36,7 @@ async def heal(context: NemesisContext) -> AsyncIterator[str]:
     cluster = context.cluster
     await cluster.speed_up_balancer()
     ids = await cluster.ids()
-    holders = {each.name for each in (await cluster.info()).nodes if each.replicas}
+    holders = {each.name for each in (await cluster.info()).nodes if each.replicas or each.catalog_voter}
     victim = context.random.choice([node for node in context.nodes if node.name in holders])
     others = [node for node in context.nodes if node is not victim]
     added = await cluster.add_node()

@@ -801,9 +801,9 @@ class Node(_message.Message):
     version: _builtins.str
     """The version of raftcache that it runs."""
     replicas: _builtins.int
-    """How many replicas it holds."""
+    """How many replicas it holds of shards that own slots. The catalog owns none."""
     leaders: _builtins.int
-    """How many shards it leads."""
+    """How many of these shards it leads."""
     catalog_voter: _builtins.bool
     """Whether it holds a voter of the catalog (shard 0)."""
     feature_level: _builtins.int
@@ -858,6 +858,7 @@ class Shard(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     CHANGE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
     STATE_BYTES_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
@@ -878,8 +879,10 @@ class Shard(_message.Message):
     """The membership change or split in progress and what it waits for, in words; empty = none."""
     keys: _builtins.int
     """How many keys it holds; unset = unknown."""
+    used_bytes: _builtins.int
+    """The bytes of its keys and values, as quotas count them; unset = unknown."""
     state_bytes: _builtins.int
-    """The bytes of one replica's state; unset = unknown."""
+    """The bytes of the pages that hold them on one replica's disk, without the newest writes and deletes; unset = unknown."""
     closed: _builtins.bool
     """Whether a split has replaced it by two new shards. It is deleted after ten minutes."""
     @_builtins.property
@@ -904,21 +907,26 @@ class Shard(_message.Message):
         replicas: _abc.Iterable[Global___Replica] | None = ...,
         change: _builtins.str = ...,
         keys: _builtins.int | None = ...,
+        used_bytes: _builtins.int | None = ...,
         state_bytes: _builtins.int | None = ...,
         closed: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "keys", b"keys", "state_bytes", b"state_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "_used_bytes", b"_used_bytes", "keys", b"keys", "state_bytes", b"state_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "applied_index", b"applied_index", "change", b"change", "closed", b"closed", "commit_index", b"commit_index", "failure_tolerance", b"failure_tolerance", "keys", b"keys", "leader", b"leader", "leader_node", b"leader_node", "ranges", b"ranges", "replicas", b"replicas", "shard", b"shard", "state_bytes", b"state_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keys", b"_keys", "_state_bytes", b"_state_bytes", "_used_bytes", b"_used_bytes", "applied_index", b"applied_index", "change", b"change", "closed", b"closed", "commit_index", b"commit_index", "failure_tolerance", b"failure_tolerance", "keys", b"keys", "leader", b"leader", "leader_node", b"leader_node", "ranges", b"ranges", "replicas", b"replicas", "shard", b"shard", "state_bytes", b"state_bytes", "term", b"term", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__keys: _TypeAlias = _typing.Literal["keys"]  # noqa: Y015
     _WhichOneofArgType__keys: _TypeAlias = _typing.Literal["_keys", b"_keys"]  # noqa: Y015
     _WhichOneofReturnType__state_bytes: _TypeAlias = _typing.Literal["state_bytes"]  # noqa: Y015
     _WhichOneofArgType__state_bytes: _TypeAlias = _typing.Literal["_state_bytes", b"_state_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__used_bytes: _TypeAlias = _typing.Literal["used_bytes"]  # noqa: Y015
+    _WhichOneofArgType__used_bytes: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__keys) -> _WhichOneofReturnType__keys | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__state_bytes) -> _WhichOneofReturnType__state_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__used_bytes) -> _WhichOneofReturnType__used_bytes | None: ...
 
 Global___Shard: _TypeAlias = Shard  # noqa: Y015
 

@@ -7,7 +7,7 @@ import click
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses
 from raftcache.cli.cluster.jobs import JobOptions, job_options
-from raftcache.cli.cluster.status_view import find_nodes, node_document, nodes_text, without_closed_shards
+from raftcache.cli.cluster.status_view import find_nodes, node_document, nodes_text
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -52,7 +52,7 @@ def list_(wide: bool, target: Target, output: str) -> None:
     raftcache node list -o json | jq -r '.nodes[] | select(.alive | not) | .name'
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
-        cluster = without_closed_shards(admin.cluster())
+        cluster = admin.cluster()
     show(output, "nodes", {"nodes": [node_document(each) for each in cluster.nodes]}, nodes_text(cluster, wide=wide))
 
 
@@ -252,8 +252,10 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
     raftcache node remove n2
     """
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
-        # Fullest first: if a node refuses, none has been removed.
-        found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)
+        cluster = admin.cluster()
+        holders = {replica.node for shard in cluster.shards for replica in shard.replicas}
+        # Those with replicas first: if a node refuses, none has been removed.
+        found = sorted(find_nodes(cluster, name), key=lambda each: each.node not in holders)
         requests = [admin_pb2.RemoveNodeRequest(node=each.node, dry_run=dry_run) for each in found]
         description = "\n".join(admin.send(request).description for request in requests)
     ids = [str(each.node) for each in found]

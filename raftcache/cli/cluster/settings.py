@@ -8,7 +8,6 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses
 from raftcache.cli.cluster.job_view import wait_for_job
 from raftcache.cli.cluster.jobs import with_wait_timeout
-from raftcache.cli.cluster.status_view import without_closed_shards
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -99,7 +98,7 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
     _refuse_node_setting(name, value)
     if name == "replicas" and value.isdecimal() and int(value) % 2:
         with translate_errors(writes=False), AdminClient(target) as admin:
-            found = without_closed_shards(admin.cluster())
+            found = admin.cluster()
         confirm(losses.of_replica_count(found, int(value)), yes=yes)
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()

@@ -7,7 +7,7 @@ import click
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.cluster.replicas import CALL_SECONDS
-from raftcache.cli.cluster.status_view import find_shard, node_name, shard_document, shards_text
+from raftcache.cli.cluster.status_view import find_shard, node_name, serving_shards, shard_document, shards_text
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import (
@@ -34,11 +34,17 @@ def shard() -> None:
 
 
 @shard.command("list")
+@click.option(
+    "--all",
+    "show_all",
+    is_flag=True,
+    help="Also list the catalog (shard 0), and the shards that a split fills or has closed.",
+)
 @click.option("--wide", is_flag=True, help="Show all columns in full, with one line for each shard.")
 @target_options
 @output_option
-def list_(wide: bool, target: Target, output: str) -> None:
-    """List all shards with their sizes, leaders and replicas. Shard 0 is the catalog.
+def list_(show_all: bool, wide: bool, target: Target, output: str) -> None:
+    """List the shards with their sizes, leaders and replicas.
 
     \b
     raftcache shard list
@@ -46,8 +52,9 @@ def list_(wide: bool, target: Target, output: str) -> None:
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
-    document = {"shards": [shard_document(cluster, each) for each in cluster.shards]}
-    show(output, "shards", document, shards_text(cluster, wide=wide))
+    shards = list(cluster.shards) if show_all else serving_shards(cluster)
+    document = {"shards": [shard_document(cluster, each) for each in shards]}
+    show(output, "shards", document, shards_text(cluster, shards, wide=wide))
 
 
 @shard.command()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.cluster.status_view import status_document, status_text, without_closed_shards
+from raftcache.cli.cluster.status_view import status_document, status_text
 from raftcache.cli.signals import sleep
 from raftcache.cli.terminal import redraw
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -61,7 +61,6 @@ def _fetch_cluster(target: Target) -> admin_pb2.GetClusterResponse:
 
 
 def _print_status(cluster: admin_pb2.GetClusterResponse, output: str, show: Callable[[str], None]) -> None:
-    cluster = without_closed_shards(cluster)
     if output == JSON:
         write_json("status", status_document(cluster))
     else:

@@ -3,7 +3,6 @@
 People give nodes their names, and the cluster gives them numeric ids. Commands accept both and show both.
 """
 
-from collections import Counter
 from collections.abc import Sequence
 
 from raftcache.admin.v1 import admin_pb2
@@ -12,6 +11,7 @@ from raftcache.cli.cluster.job_view import job_document, jobs_summary
 from raftcache.cli.terminal import NO_BREAK_SPACE, green, red, table, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
+from raftcache.ids import CATALOG_SHARD
 from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 16
@@ -89,19 +89,9 @@ def _abbreviate(name: str) -> str:
     return host if len(host) <= NAME_CHARS_MAX else f"…{host[3 - NAME_CHARS_MAX :]}"
 
 
-def without_closed_shards(cluster: Cluster) -> Cluster:
-    """Returns a copy of a cluster's status that neither lists nor counts closed shards."""
-    copy = Cluster()
-    copy.CopyFrom(cluster)
-    del copy.shards[:]
-    copy.shards.extend(shard for shard in cluster.shards if not shard.closed)
-    closed = [shard for shard in cluster.shards if shard.closed]
-    replicas = Counter(replica.node for shard in closed for replica in shard.replicas)
-    leaders = Counter(shard.leader_node for shard in closed)
-    for node in copy.nodes:
-        node.replicas -= replicas[node.node]
-        node.leaders -= leaders[node.node]
-    return copy
+def serving_shards(cluster: Cluster) -> list[admin_pb2.Shard]:
+    """Returns the shards that own slots. Only these are counted: not the catalog, nor those that a split fills or has closed."""
+    return [shard for shard in cluster.shards if shard.ranges]
 
 
 def _slots_text(shard: admin_pb2.Shard) -> str:
@@ -116,7 +106,9 @@ def _slots_text(shard: admin_pb2.Shard) -> str:
 def status_text(cluster: Cluster) -> str:
     """Returns the styled output of `raftcache status`."""
     parts = [verdict_text(cluster), *findings_text(cluster), _totals_text(cluster), _nodes_summary(cluster)]
-    return "\n\n".join(filter(None, [*parts, jobs_summary(cluster.jobs), _shards_summary(cluster)]))
+    return "\n\n".join(
+        filter(None, [*parts, jobs_summary(cluster.jobs), _shards_summary(cluster), _catalog_text(cluster)])
+    )
 
 
 def verdict_text(cluster: Cluster) -> str:
@@ -127,7 +119,7 @@ def verdict_text(cluster: Cluster) -> str:
 
 def _totals_text(cluster: Cluster) -> str:
     """Returns a paragraph with the numbers of nodes, shards and keys, and the settings that differ from the defaults."""
-    serving = [shard for shard in cluster.shards if shard.ranges]
+    serving = serving_shards(cluster)
     facts = [f"{sum(node.alive for node in cluster.nodes)} of {plural(len(cluster.nodes), 'node')} up"]
     facts.append(plural(len(serving), "shard"))
     if all(shard.HasField("keys") for shard in serving):
@@ -157,18 +149,28 @@ def _nodes_summary(cluster: Cluster) -> str:
 
 def _shards_summary(cluster: Cluster) -> str:
     """Returns the table of shards in `raftcache status`. If there are many, it lists only the most troubled ones."""
-    shown, names = list(cluster.shards), short_names(cluster)
+    shown = serving = serving_shards(cluster)
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = sorted(filter(needs_attention, shown), key=lambda shard: (bool(shard.leader), shard.failure_tolerance))
     if not shown:
         return wrap("no shard needs attention; `raftcache shard list` shows them")
     listed = shown[:SHARDS_SHOWN_MAX]
     headings = ("SHARD", "SLOTS", "LEADER", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
-    lines = [_shards_table(listed, names, headings)]
-    if more := len(cluster.shards) - len(listed):
+    lines = [_shards_table(listed, short_names(cluster), headings)]
+    if more := len(serving) - len(listed):
         troubled = f"{len(shown) - len(listed):,} of them in need of attention"
         lines.append(wrap(f"{plural(more, 'more shard')}, {troubled}: see `raftcache shard list`"))
     return "\n".join(lines)
+
+
+def _catalog_text(cluster: Cluster) -> str:
+    """Returns a line with the catalog's leader and replicas, and its change in progress."""
+    if not cluster.shards:
+        return ""  # The node has lost its copy of the cluster metadata.
+    catalog, names = find_shard(cluster, CATALOG_SHARD), short_names(cluster)
+    leader = f"leader {names.get(catalog.leader_node, catalog.leader_node)}" if catalog.leader else "NO LEADER"
+    replicas = " ".join(_replica_text(names.get(each.node, str(each.node)), each) for each in catalog.replicas)
+    return wrap("; ".join(filter(None, [leader, f"replicas {replicas}", catalog.change])), prefix="catalog (shard 0): ")
 
 
 def _shards_table(
@@ -255,18 +257,18 @@ def _version_text(node: admin_pb2.Node) -> str:
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
 
-def shards_text(cluster: Cluster, *, wide: bool) -> str:
+def shards_text(cluster: Cluster, shards: Sequence[admin_pb2.Shard], *, wide: bool) -> str:
     """Returns the table of `raftcache shard list`, narrowed to the terminal's width. With `wide`, it has all columns
     and full names.
     """
     names = {node.node: node_name(cluster, node.node) for node in cluster.nodes} if wide else short_names(cluster)
     headings = ("SHARD", "SLOTS", "LEADER", "TERM", "COMMIT", "KEYS", "SIZE", "MAY FAIL", "REPLICAS")
-    return _shards_table(cluster.shards, names, headings, wide=wide)
+    return _shards_table(shards, names, headings, wide=wide)
 
 
 def size_text(shard: admin_pb2.Shard) -> str:
-    """Returns the size of one replica of a shard, as in `1.5GiB`, or `-` if no replica has reported it."""
-    return format_bytes(shard.state_bytes) if shard.HasField("state_bytes") else "-"
+    """Returns the size of a shard's keys and values, as in `1.5GiB`, or `-` if no replica has reported it."""
+    return format_bytes(shard.used_bytes) if shard.HasField("used_bytes") else "-"
 
 
 def _replica_text(name: str, replica: admin_pb2.Replica) -> str:
@@ -290,7 +292,8 @@ def status_document(cluster: Cluster) -> Document:
         access_control=cluster.auth_enabled,
         findings=[finding_document(finding) for finding in cluster.findings],
         nodes=[node_document(node) for node in cluster.nodes],
-        shards=[shard_document(cluster, shard) for shard in cluster.shards],
+        shards=[shard_document(cluster, shard) for shard in serving_shards(cluster)],
+        catalog=shard_document(cluster, find_shard(cluster, CATALOG_SHARD)) if cluster.shards else None,
         jobs=[job_document(job) for job in cluster.jobs],
     )
 

@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.cluster.status_view import serving_shards
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.dev_state import ADMIN_USER, DevCluster, DevNode
@@ -231,9 +232,9 @@ def _first_node(cluster: DevCluster, seconds: float) -> Target:
     return Target((node.client,), f"the development cluster {cluster.tag!r}", seconds, credentials=credentials)
 
 
-def start(cluster: DevCluster, *, auth: bool, replicas: int | None = None) -> int:
+def start(cluster: DevCluster, *, auth: bool, replicas: int | None = None) -> tuple[int, int]:
     """Starts all nodes, initializes the cluster if it is new, and waits until every shard has a leader. Returns the
-    cluster's id. With `auth`, a new cluster gets access control, and an existing one must have it.
+    cluster's id and its number of shards. With `auth`, a new cluster gets access control, and an existing one must have it.
 
     Raises: `CliError`. The caller must then stop the nodes that have started.
     """
@@ -274,13 +275,16 @@ def _init_cluster(cluster: DevCluster, *, auth: bool, replicas: int | None) -> N
         admin.send(request)
 
 
-def wait_leaders(cluster: DevCluster) -> int:
-    """Waits until all shards have a leader and all nodes respond. Returns the cluster's id. Raises: `CliError`."""
+def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
+    """Waits until all shards have a leader and all nodes respond. Returns the cluster's id and its number of shards.
+
+    Raises: `CliError`.
+    """
     missing = "no node responds"
-    identity = 0
+    identity = shards = 0
 
     def all_led() -> bool:
-        nonlocal missing, identity
+        nonlocal missing, identity, shards
         reap()
         for node in cluster.nodes:
             if node.state == "dead":
@@ -291,13 +295,13 @@ def wait_leaders(cluster: DevCluster) -> int:
         except (CliError, Unavailable) as error:
             missing = error.message
             return False
-        identity = info.cluster
+        identity, shards = info.cluster, len(serving_shards(info))
         leaderless = [str(shard.shard) for shard in info.shards if not shard.leader]
         silent = [node.name for node in info.nodes if not node.alive]
         missing = (
             f"no leader in shard {', '.join(leaderless)}" if leaderless else f"no response from {', '.join(silent)}"
         )
-        return len(info.shards) > 1 and not leaderless and not silent
+        return shards > 0 and not leaderless and not silent
 
     if not _wait_until(all_led, LEADER_SECONDS):
         raise CliError(
@@ -305,7 +309,7 @@ def wait_leaders(cluster: DevCluster) -> int:
             code=ExitCode.UNAVAILABLE,
             hint="\n".join(line for node in cluster.nodes for line in [f"{node.name}:", *log_tail(cluster.log(node))]),
         )
-    return identity
+    return identity, shards
 
 
 def stop(cluster: DevCluster) -> None:
@@ -348,7 +352,7 @@ def stop_node(node: DevNode) -> None:
     reap()
 
 
-def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
+def ready_document(cluster: DevCluster, identity: int, *, shards: int) -> dict[str, object]:
     """Returns the JSON document that tells scripts that the cluster is ready. `identity` is the cluster's id."""
     return {
         "event": "ready",
@@ -356,7 +360,7 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
         "cluster": str(identity),
         "endpoints": [node.client for node in cluster.nodes],
         "admin_urls": [f"http://{node.admin}" for node in cluster.nodes],
-        "shards": cluster.shards,
+        "shards": shards,
         "data_dir": str(cluster.directory),
         "ephemeral": cluster.ephemeral,
         "password_file": str(cluster.password_file) if cluster.password_file.exists() else None,

@@ -177,9 +177,9 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
             cluster.supervisor = identity_of(os.getpid())
         dev_state.save(cluster)
         try:
-            identity = dev_cluster.start(cluster, auth=options.auth, replicas=options.replicas)
+            identity, shards = dev_cluster.start(cluster, auth=options.auth, replicas=options.replicas)
             ending = _open_signal_pipe() if not detach else None
-            _announce(cluster, identity, detach=detach, ready_file=ready_file, output=output)
+            _announce(cluster, identity, shards=shards, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
             # This includes Ctrl-C and a failure to print the banner. Nobody else would stop the nodes.
             dev_cluster.kill([node.process for node in cluster.nodes if node.process is not None])
@@ -189,17 +189,19 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
         _supervise(cluster, ending)
 
 
-def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: Path | None, output: str) -> None:
+def _announce(
+    cluster: DevCluster, identity: int, *, shards: int, detach: bool, ready_file: Path | None, output: str
+) -> None:
     """Reports that the cluster is ready: in the ready file, as a line of JSON, and as a banner."""
     from raftcache.cli.dev import cluster as dev_cluster
 
-    document = dev_cluster.ready_document(cluster, identity)
+    document = dev_cluster.ready_document(cluster, identity, shards=shards)
     if ready_file is not None:
         dev_cluster.write_ready_file(ready_file, document)
     if output == JSON or not sys.stdout.isatty():
         write_json("dev-ready", document)
     if output != JSON:
-        click.echo(_banner(cluster, identity, detach=detach), err=not sys.stdout.isatty())
+        click.echo(_banner(cluster, identity, shards=shards, detach=detach), err=not sys.stdout.isatty())
 
 
 def _open_signal_pipe() -> int:
@@ -320,7 +322,7 @@ def _addresses(node: DevNode) -> dict[str, str]:
     return {"CLIENTS": node.client, **redis, "CONSOLE": f"http://{node.admin}/"}
 
 
-def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
+def _banner(cluster: DevCluster, identity: int, *, shards: int, detach: bool) -> str:
     """Returns the text that greets the user: the nodes' addresses, where the data is, and commands to try."""
     count = len(cluster.nodes)
     stop = "raftcache dev stop" + ("" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}")
@@ -335,8 +337,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
     endpoints = ",".join(node.client for node in cluster.nodes)
     others = [c.tag for c in dev_state.running_clusters() if c.tag != cluster.tag]
     lines = [
-        f"raftcache {plural(count, 'node')}, {plural(cluster.shards, 'shard')}, "
-        f"every shard has a leader (cluster {identity})",
+        f"raftcache {plural(count, 'node')}, {plural(shards, 'shard')}, every shard has a leader (cluster {identity})",
         "",
         *(f"  {line}" for line in nodes.splitlines()),
         "",
@@ -479,7 +480,7 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
             click.echo()
         kept = "temporary" if cluster.ephemeral else "kept"
         watched = "in the foreground" if _is_in_foreground(cluster) else "detached"
-        click.echo(f"{cluster.tag}: {plural(cluster.shards, 'shard')}, {watched}, data {kept} in {cluster.directory}")
+        click.echo(f"{cluster.tag}: {watched}, data {kept} in {cluster.directory}")
         rows = [(node.name, node.state, _pid_text(node), *_addresses(node).values()) for node in cluster.nodes]
         click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=("PID",)))
 
@@ -500,7 +501,6 @@ def _cluster_document(cluster: DevCluster) -> dict[str, object]:
         "data_dir": str(cluster.directory),
         "ephemeral": cluster.ephemeral,
         "foreground": _is_in_foreground(cluster),
-        "shards": cluster.shards,
         "nodes": [
             {
                 "name": node.name,

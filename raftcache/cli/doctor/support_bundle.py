@@ -17,7 +17,7 @@ import click
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.events import event_document, event_text
 from raftcache.cli.cluster.job_view import job_document
-from raftcache.cli.cluster.status_view import Cluster, status_document, status_text
+from raftcache.cli.cluster.status_view import Cluster, shard_document, status_document, status_text
 from raftcache.cli.doctor.checks import report_text
 from raftcache.cli.doctor.collect import check_cluster, examine_node
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -72,7 +72,8 @@ def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, s
 
 def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
     yield "status.txt", click.unstyle(status_text(cluster))
-    yield "status.json", json.dumps(status_document(cluster), indent=1)
+    shards = [shard_document(cluster, each) for each in cluster.shards]
+    yield "status.json", json.dumps(status_document(cluster) | {"all_shards": shards}, indent=1)
     yield "doctor.txt", click.unstyle(report_text(check_cluster(admin, cluster)))
 
 

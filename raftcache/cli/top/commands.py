@@ -6,7 +6,6 @@ from dataclasses import replace
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.cluster.status_view import without_closed_shards
 from raftcache.cli.terminal import red, redraw, terminal_size, wrap
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -79,4 +78,4 @@ class LoadPoller:
         known = dict.fromkeys((*self._target.endpoints, *advertised))
         self._endpoints = tuple(sorted(known, key=lambda address: address in down))
         self._cluster_id = cluster.cluster
-        return without_closed_shards(cluster), load
+        return cluster, load

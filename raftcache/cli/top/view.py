@@ -1,7 +1,7 @@
 """Formats one sample of `raftcache cluster top`: first as a JSON document, and that as tables."""
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.cluster.status_view import Cluster, node_name, short_names, verdict_text
+from raftcache.cli.cluster.status_view import Cluster, node_name, serving_shards, short_names, verdict_text
 from raftcache.cli.terminal import red, table, wrap, yellow
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp
 
@@ -25,7 +25,7 @@ def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int)
         load.namespaces, key=lambda each: (-sum(getattr(each, name) for name in _NAMESPACE_RATES), each.name)
     )
     rates = load.shard_requests_per_second
-    shards = sorted((each for each in cluster.shards if each.ranges), key=lambda each: -rates.get(each.shard, 0))
+    shards = sorted(serving_shards(cluster), key=lambda each: -rates.get(each.shard, 0))
     return {
         "time": format_timestamp(now_ms),
         "cluster": str(cluster.cluster),
@@ -45,7 +45,7 @@ def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int)
                 "leader_name": node_name(cluster, each.leader_node) if each.leader else None,
                 "requests_per_second": round(rates.get(each.shard, 0.0), 2),
                 "keys": str(each.keys) if each.HasField("keys") else None,
-                "state_bytes": str(each.state_bytes) if each.HasField("state_bytes") else None,
+                "used_bytes": str(each.used_bytes) if each.HasField("used_bytes") else None,
             }
             for each in shards
         ],
@@ -123,7 +123,7 @@ def _shards_table(shards: list[Document], count: int) -> str:
             _number(each["requests_per_second"]),
             _percent(each["requests_per_second"] / total if total else None),
             _number(int(each["keys"])) if each["keys"] else "-",
-            format_bytes(int(each["state_bytes"])) if each["state_bytes"] else "-",
+            format_bytes(int(each["used_bytes"])) if each["used_bytes"] else "-",
             each["leader_name"] or red("NONE"),
         )
         for each in shards[:count]

@@ -118,7 +118,8 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
     """Yields a reason to wait for each node that is down, or has started or come back since the poll `before`."""
     for node in cluster.nodes:
         if not node.alive:
-            advice = "" if node.replicas else "; it holds nothing: `raftcache node remove` it if it is gone for good"
+            is_needed = node.replicas or node.catalog_voter
+            advice = "" if is_needed else "; it holds nothing: `raftcache node remove` it if it is gone for good"
             yield f"{node.name} does not respond{advice}"
     steady = {(node.node, node.version, node.started_ms) for node in before.nodes if node.alive}
     for node in cluster.nodes:

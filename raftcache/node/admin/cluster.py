@@ -386,11 +386,12 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
     """Guards against replacing the wrong node: raises `PreconditionFailed` if a node in `replaced` is still up and
     holds replicas.
     """
+    holders = {replica.node for shard in info.shards for replica in shard.replicas}
     for node in info.nodes:
-        if node.node in replaced and node.alive and node.replicas:
+        if node.node in replaced and node.alive and node.node in holders:
             down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"
             raise PreconditionFailed(
-                f"node {node.name} is a working member with {node.replicas} replicas (nodes that are down: {down}). "
+                f"node {node.name} is a working member with replicas (nodes that are down: {down}). "
                 "Check the name; to replace this node all the same, add --force"
             )
 

@@ -43,8 +43,9 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
         info.shards.append(_shard_info(listed, statuses, reports))
         if len(info.shards) % STEP_SHARDS == 0:
             yield
-    leaders = Counter([shard.leader_node for shard in info.shards])
-    replicas = Counter([replica.node for shard in info.shards for replica in shard.replicas])
+    serving = [shard for shard in info.shards if shard.ranges]
+    leaders = Counter([shard.leader_node for shard in serving])
+    replicas = Counter([replica.node for shard in serving for replica in shard.replicas])
     for node, entry in metadata.nodes.items():
         node_info = _node_info(entry, statuses.get(node))
         node_info.replicas, node_info.leaders = replicas[node], leaders[node]
@@ -109,6 +110,7 @@ def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaSt
         commit_index=best.commit_index if best else Index(0),
         applied_index=best.applied_index if best else Index(0),
         failure_tolerance=0,
+        used_bytes=best.used_bytes if best else 0,
         state_bytes=best.state_bytes if best else 0,
         keys=best.keys if best else -1,
         closed=isinstance(shard.change, ClosedShard),

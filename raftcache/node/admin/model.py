@@ -53,8 +53,10 @@ class ShardInfo:
     """A description of the membership change in progress and of what it waits for, or "" if there is none."""
     keys: int = -1
     """The number of keys in the shard, or -1 if no replica reported it."""
+    used_bytes: int = 0
+    """The size of the keys and values, as quotas count it. It is also 0 if no replica answers."""
     state_bytes: int = 0
-    """The size in bytes of the shard's live state. It is also 0 if no replica answers."""
+    """The size of the pages that hold them on disk. It lacks the newest writes and deletes."""
     closed: bool = False
     """Whether a split has closed the shard."""
 
@@ -73,6 +75,7 @@ class NodeInfo:
     build: str = ""
     """The build that the node runs, `compiled` or `interpreted`, or "" if it did not respond."""
     replicas: int = 0
+    """Like `leaders`, this counts only shards that own slots: not the catalog, nor a filling or closed shard."""
     leaders: int = 0
     catalog_voter: bool = False
     feature_level: int = 0

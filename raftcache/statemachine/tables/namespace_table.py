@@ -123,6 +123,15 @@ class NamespaceTable:
         """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
 
+    def total_usage(self) -> NamespaceUsage:
+        """Returns the keys and bytes of all namespaces together, without leases, locks and what was flushed or dropped."""
+        total = NamespaceUsage()
+        for number, used in self._usage.items():
+            if number in self.shares:
+                total.keys += used.keys
+                total.record_bytes += used.record_bytes
+        return total
+
     def totals(self, number: int) -> NamespaceTotals:
         """Returns a copy of the usage and the counters of an existing namespace."""
         used = self.usage(number)

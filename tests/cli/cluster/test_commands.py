@@ -33,7 +33,7 @@ def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) 
     result = run("status", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
     assert f"cluster {CLUSTER}: healthy; tolerates 1 node failure\n" in result.stdout
-    assert "catalog  n1" in result.stdout
+    assert "catalog (shard 0): leader n1; replicas n1 n2 n3" in result.stdout
     assert "n1 n2 n3" in result.stdout
 
 
@@ -90,7 +90,7 @@ def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run,
     """The JSON status names its schema, and gives ids, terms, indexes and counts as strings."""
     document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)
     assert ("raftcache.status/v1", str(CLUSTER), True) == (document["schema"], document["cluster"], document["healthy"])
-    shard = document["shards"][1]
+    shard = document["shards"][0]
     assert ([[0, 16384]], "12", "n1", str(A)) == (
         shard["ranges"],
         shard["keys"],
@@ -117,9 +117,9 @@ def test_a_large_cluster_shows_the_shards_that_need_attention(run: Run, admin: F
     cluster.shards[77].leader = 0
     lines = run("status", "--endpoint", admin.address).stdout.splitlines()
     assert ["77"] == [line.split()[0] for line in lines if "0-16383" in line]
-    assert any(line.startswith("99 more shards") for line in lines)
+    assert any(line.startswith("98 more shards") for line in lines)
     listed = run("shard", "list", "--endpoint", admin.address).stdout.splitlines()
-    assert 101 == len(listed)
+    assert 100 == len(listed)
 
 
 def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin) -> None:

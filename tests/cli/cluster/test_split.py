@@ -42,10 +42,10 @@ def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> No
     assert first["jobs"] == json.loads(run("shard", "split", "1", "-o", "json").stdout)["jobs"]
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the split")
     assert (first["jobs"], 8192) == tuple(json.loads(run(*command).stdout)[name] for name in ("jobs", "at"))
-    rows = [line.split()[:2] for line in run("shard", "list").stdout.partition("\nshard ")[0].splitlines()[1:]]
+    rows = [line.split()[:2] for line in run("shard", "list", "--all").stdout.partition("\nshard ")[0].splitlines()[1:]]
     assert [["0", "catalog"], ["1", "closed"], ["2", "0-8191"], ["3", "8192-16383"]] == rows
     shards = json.loads(run("status", "-o", "json").stdout)["shards"]
-    assert [0, 2, 3] == [shard["shard"] for shard in shards if shard["state_bytes"] is not None]
+    assert [2, 3] == [shard["shard"] for shard in shards if shard["state_bytes"] is not None]
     assert "was split into shards 2 and 3" in run("shard", "split", "1").stderr
     assert "too hot; its slots went to shards 2 and 3" in run("jobs", "list", "--ended").stdout
 

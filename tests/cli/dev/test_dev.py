@@ -170,7 +170,7 @@ def test_the_cluster_is_shown_from_any_node(here: Run, cluster: Shell) -> None:
     seen = set()
     for node in nodes.values():
         document = json.loads(here("status", "-o", "json", "--endpoint", node["client"]).stdout)
-        assert (5, 3, 1) == (len(document["shards"]), len(document["nodes"]), document["failure_tolerance"])
+        assert (4, 3, 1) == (len(document["shards"]), len(document["nodes"]), document["failure_tolerance"])
         seen.add(document["cluster"])
         located = json.loads(here("shard", "locate", "{user7}.name", "-o", "json", "--endpoint", node["client"]).stdout)
         seen.add((located["slot"], located["shard"]))
@@ -179,7 +179,7 @@ def test_the_cluster_is_shown_from_any_node(here: Run, cluster: Shell) -> None:
 
 def test_the_leadership_of_a_shard_is_transferred(here: Run) -> None:
     """Leadership moves to the named node, and repeating the command reports that it already leads."""
-    shard = json.loads(here("shard", "list", "-o", "json").stdout)["shards"][1]
+    shard = json.loads(here("shard", "list", "-o", "json").stdout)["shards"][0]
     to = next(replica["name"] for replica in shard["replicas"] if replica["name"] != shard["leader_name"])
     for _ in range(2):
         assert ExitCode.OK == here("shard", "transfer-leader", "1", "--to", to).exit_code
@@ -338,9 +338,9 @@ def test_variables_that_lead_elsewhere_are_pointed_out(monkeypatch: pytest.Monke
     cluster = DevCluster("default", tmp_path, True, 1, nodes=[DevNode("n1", "a:1", "a:2", "a:3", None)])
     for name in dev.TARGET_VARIABLES:
         monkeypatch.delenv(name, raising=False)
-    assert "unset" not in dev._banner(cluster, 7, detach=True)
+    assert "unset" not in dev._banner(cluster, 7, shards=1, detach=True)
     monkeypatch.setenv("RAFTCACHE_CA", "certs/ca.crt")
-    assert "    unset RAFTCACHE_CA  " in dev._banner(cluster, 7, detach=True)
+    assert "    unset RAFTCACHE_CA  " in dev._banner(cluster, 7, shards=1, detach=True)
 
 
 def test_a_closed_terminal_ends_the_cluster(state_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

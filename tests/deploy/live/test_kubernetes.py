@@ -158,7 +158,9 @@ def test_shrinking_moves_the_data_or_fails(sandbox: Sandbox, release: HelmReleas
     """Four pods become three under load, but never two, and a rollback brings the fourth back on its old volume."""
     release.values |= {"replicaCount": 4, "backup": {"enabled": False}}
     release.install()
-    assert all(node["replicas"] for node in wait_until_healthy(sandbox, "the installation")["nodes"])
+    assert all(
+        node["replicas"] or node["catalog_voter"] for node in wait_until_healthy(sandbox, "the installation")["nodes"]
+    )
     with clients_writing(sandbox, "the shrinking"):
         release.apply(replicaCount=3)
         assert 3 == len(wait_until_healthy(sandbox, "the shrinking")["nodes"])

@@ -185,7 +185,7 @@ def troubled_cluster(name: str, shards: int) -> admin_pb2.GetClusterResponse:
         node.name, node.build, node.zone = name.format(number), "interpreted", "europe-west4-a"
         node.client_address = f"raftcache-{number}.raftcache-headless.payments-production.svc.cluster.local:7400"
     dead, first = cluster.nodes[2].name, cluster.shards[1]
-    first.keys, first.state_bytes, first.failure_tolerance = 12_345_678, 3 << 29, 0
+    first.keys, first.used_bytes, first.failure_tolerance = 12_345_678, 3 << 29, 0
     first.replicas[2].role = "unknown"
     for number in range(2, shards + 1):
         cluster.shards.append(first)

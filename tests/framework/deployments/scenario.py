@@ -86,7 +86,11 @@ def run_scenario(sandbox: Sandbox, deployment: Deployment) -> None:
         )
     with clients_writing(sandbox, "the growth"):
         deployment.grow()
-        wait_until_healthy(sandbox, "the growth", lambda now: sum(node["replicas"] > 0 for node in now["nodes"]) > size)
+        wait_until_healthy(
+            sandbox,
+            "the growth",
+            lambda now: sum(node["replicas"] > 0 or node["catalog_voter"] for node in now["nodes"]) > size,
+        )
     deployment.back_up()
     deployment.restore()
     assert first["cluster"] != wait_until_healthy(sandbox, "the restore")["cluster"]

@@ -79,7 +79,7 @@ def stages(cluster: Cluster) -> Iterator[str]:
     def until(what: str, is_so: Callable[[dict[str, int]], bool]) -> None:
         def settled() -> bool:
             info = cluster.admin(cluster.nodes[2]).GetCluster(admin_pb2.GetClusterRequest(), timeout=60)
-            replicas = {node.name: node.replicas for node in info.nodes}
+            replicas = {node.name: node.replicas + node.catalog_voter for node in info.nodes}
             return is_so(replicas) and info.failure_tolerance == 1 and not any(shard.change for shard in info.shards)
 
         wait_until(settled, what, poll_seconds=0.5)

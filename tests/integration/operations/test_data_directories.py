@@ -64,7 +64,9 @@ def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
         return healthy(cluster) and old not in {each.node for each in cluster.info().nodes}
 
     wait_until(replaced, "the node to be replaced")
-    assert {"n1": 2, "n2": 2, "n3": 2} == {each.name: each.replicas for each in cluster.info().nodes}
+    assert {"n1": 2, "n2": 2, "n3": 2} == {
+        each.name: each.replicas + each.catalog_voter for each in cluster.info().nodes
+    }
     with raftcache.Client(node.address, timeout=60) as client:
         assert client.get("k") is not None
     wait_until(lambda: not list(node.data.glob("quarantine/*")), "the old data to be deleted")

@@ -156,6 +156,7 @@ def _shard_message(shard: ShardInfo) -> admin_pb2.Shard:
         replicas=map(_replica_message, shard.replicas),
         change=redact_keys(shard.change),
         keys=shard.keys if shard.keys >= 0 else None,
+        used_bytes=shard.used_bytes if shard.keys >= 0 else None,
         state_bytes=shard.state_bytes if shard.keys >= 0 else None,
     )
 

@@ -8,7 +8,7 @@ raises `Unavailable` if the node belongs to no cluster.
 from typing import Any
 
 from raftcache.catalog.jobs import Job
-from raftcache.ids import cluster_id_in_realm
+from raftcache.ids import CATALOG_SHARD, cluster_id_in_realm
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
@@ -40,7 +40,8 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
         "feature_level": info.feature_level,
         "findings": [_finding_document(finding) for finding in info.findings],
         "nodes": [_node_document(node) for node in info.nodes],
-        "shards": [_shard_document(shard) for shard in info.shards],
+        "shards": [_shard_document(shard) for shard in info.shards if shard.ranges],
+        "catalog": next((_shard_document(shard) for shard in info.shards if shard.shard == CATALOG_SHARD), None),
     }
 
 
@@ -136,5 +137,6 @@ def _shard_document(shard: ShardInfo) -> Document:
         "nodes": [str(replica.node) for replica in shard.replicas],
         "silent": [str(replica.node) for replica in shard.replicas if replica.role == "unknown"],
         "keys": shard.keys if shard.keys >= 0 else None,
+        "used_bytes": shard.used_bytes if shard.keys >= 0 else None,
         "change": redact_keys(shard.change),
     }

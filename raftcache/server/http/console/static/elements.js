@@ -23,6 +23,7 @@ export const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"
 export const joined = (...parts) => parts.filter(Boolean).join(" · ");
 
 export function bytes(count) {
+  if (count == null) return "–";
   const power = Math.min(4, Math.floor(Math.log10(Math.max(1, count)) / 3));
   return `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }

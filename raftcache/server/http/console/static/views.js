@@ -7,11 +7,9 @@ import {
 const SHARD_ROWS_MAX = 8;
 const LIKE_FINDINGS_MAX = 3;
 const NEARLY_FULL = 0.9;
-const CATALOG = 0;
 
 export const selected = { node: null, shard: null };
 
-const shardName = (shard) => (shard === CATALOG ? "catalog" : String(shard));
 const sum = (items, field) => items.reduce((total, each) => total + each[field], 0);
 const hitPercent = (hits, misses) => (hits + misses ? (100 * hits) / (hits + misses) : null);
 const ratio = (value) => (value == null ? "–" : `${Math.floor(10 * value) / 10}%`);
@@ -47,8 +45,7 @@ function summary(cluster, load, documents) {
 }
 
 function safety(cluster) {
-  const shards = cluster.shards.filter((each) => each.shard !== CATALOG);
-  const backup = cluster.last_backup_ms;
+  const { shards, last_backup_ms: backup } = cluster;
   return figures(
     ["Shards with a leader", `${shards.filter((each) => each.leader).length} of ${shards.length}`, ""],
     ["Survives the loss of", plural(Math.max(0, cluster.failure_tolerance), "node"), ""],
@@ -175,7 +172,7 @@ const space = (label, used, free) => gauge(label, `${bytes(used)} of ${bytes(use
 function nodeCard(node, load) {
   const [state, tone] = !node.alive ? ["down", "error"] : node.state === "active" ? ["up", "good"] : [node.state, "warning"];
   const details = [
-    joined(load ? `${number(load.operations_per_second)} ops/s` : "load unknown", `leads ${node.leaders} of ${node.replicas}`, load?.fsync_p99_ms && `fsync p99 ${duration(load.fsync_p99_ms)}`),
+    joined(load ? `${number(load.operations_per_second)} ops/s` : "load unknown", `leads ${node.leaders} of ${plural(node.replicas, "shard")}`, load?.fsync_p99_ms && `fsync p99 ${duration(load.fsync_p99_ms)}`),
     joined(node.client_address, node.version),
   ];
   return choice("node", node.node, { class: "node", title: details.join("\n") },
@@ -189,12 +186,12 @@ function nodeCard(node, load) {
 
 function ratedShards(cluster, load) {
   const rates = new Map(load.shards.map((each) => [each.shard, each.requests_per_second]));
-  const highest = Math.max(1, ...rates.values());
+  const highest = Math.max(1, ...cluster.shards.map((each) => rates.get(each.shard) ?? 0));
   return cluster.shards.map((shard) => ({
     ...shard,
     rate: load.nodes.length ? (rates.get(shard.shard) ?? 0) : null,
     share: (rates.get(shard.shard) ?? 0) / highest,
-    trouble: !shard.leader ? "leaderless" : shard.change ? "changing" : shard.silent.length ? "degraded" : "",
+    trouble: !shard.leader ? "leaderless" : shard.silent.length ? "degraded" : shard.change ? "changing" : "",
     elsewhere: selected.node !== null && !shard.nodes.includes(selected.node),
   }));
 }
@@ -204,7 +201,7 @@ function map(cluster, load) {
     choice("shard", shard, {
       class: `${trouble} ${share > 0.5 ? "hot" : ""} ${elsewhere ? "elsewhere" : ""}`,
       style: { "--share": percent(Math.sqrt(share)) }, // one hot shard must not make all others look idle
-      title: joined(`shard ${shardName(shard)}`, `${number(rate)} requests/s`, trouble),
+      title: joined(`shard ${shard}`, `${number(rate)} requests/s`, trouble),
     }, shard));
 }
 
@@ -215,18 +212,17 @@ function shards(cluster, load) {
     shard.silent.includes(node)
       ? html("s", { class: "error" }, names.get(node))
       : html(node === shard.leader ? "b" : "span", {}, names.get(node));
+  const replicas = (shard) =>
+    [shard.nodes.map((node, at) => [at ? ", " : "", replica(shard, node)]), " ", small(joined(!shard.leader && "no leader", shard.change))];
   const rows = ratedShards(cluster, load)
     .filter((each) => !each.elsewhere || urgency(each) === 2)
     .sort((a, b) => urgency(b) - urgency(a) || b.rate - a.rate)
     .slice(0, SHARD_ROWS_MAX)
-    .map((each) => [
-      shardName(each.shard), number(each.rate), bar(each.share), number(each.keys),
-      [
-        each.nodes.map((node, at) => [at ? ", " : "", replica(each, node)]), " ",
-        small(joined(!each.leader && "no leader", each.change)),
-      ],
-    ]);
-  return table(["Shard", "Requests/s", "Load", "Keys", "Replicas, leader in bold"], rows);
+    .map((each) => [each.shard, number(each.rate), bar(each.share), number(each.keys), bytes(each.used_bytes), replicas(each)]);
+  return [
+    table(["Shard", "Requests/s", "Load", "Keys", "Size", "Replicas, leader in bold"], rows),
+    cluster.catalog && html("p", { class: "muted" }, "The catalog (shard 0) holds the cluster metadata on ", replicas(cluster.catalog)),
+  ];
 }
 
 function keys({ hot_keys: hot }) {
