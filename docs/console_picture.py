@@ -31,7 +31,13 @@ NAMESPACES = (
     "sessions --max-keys 1000 --evict ttl --default-ttl 30s",
     "redis-0 --max-bytes 512KiB --evict lru",
 )
-TABS = {"overview": "#namespaces", "requests": "#clients", "browser": "#found", "cluster": "#events"}
+TABS = {
+    "overview": "#namespaces",
+    "requests": "#clients",
+    "browser": "#found",
+    "cluster": "#shards",
+    "history": "#events",
+}
 
 
 def repeat(visit: Callable[[int], None], items: int, done: threading.Event) -> None:
@@ -82,7 +88,9 @@ def main(directory: Path) -> None:
         loads.append(threads.submit(read_through, cluster.nodes[0], "sessions", 300, done))
         loads += [threads.submit(fill_carts, node, done) for node in cluster.nodes[1:]]
         time.sleep(LOAD_SECONDS)
-        for (width, scheme), (tab, table) in product([(1280, "light"), (1280, "dark"), (400, "light")], TABS.items()):
+        for (width, scheme), (tab, table) in product(
+            [(1280, "light"), (1280, "dark"), (400, "light"), (400, "dark")], TABS.items()
+        ):
             browser.open(f"http://{cluster.nodes[0].admin_address}/#{tab}", width=width, height=800, scheme=scheme)
             browser.wait_for(f"{table} td", "")
             browser.photograph(f"{tab}-{width}-{scheme}")

@@ -36,6 +36,7 @@ from raftcache.net.addresses import format_address
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
+from raftcache.node.outages import OutageReporter
 from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
 from raftcache.server.http.console.key_reader import KeyReader
@@ -337,6 +338,7 @@ class NodeProcess:
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
         KeyReader(node).serve()
+        self._outages = OutageReporter(node)
         self._event_replicator = EventReplicator(node, telemetry.journal)
         self._access = AccessControl(config, node, supervised=self._hosted is not None)
         return node
@@ -353,8 +355,9 @@ class NodeProcess:
         return ProcessFindings(problems, notices, since)
 
     async def _replicate_events(self) -> None:
-        """Ticks the event replicator once a second, until the node stops."""
+        """Reports outages and replicates events once a second, until the node stops."""
         while not self._stopping.is_set():
+            self._outages.tick()
             self._event_replicator.tick()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):

@@ -4,17 +4,25 @@ On disk and between nodes an event is one line of ASCII: time, id and JSON. Line
 are equal, so journals are merged without parsing them. Readers ignore JSON keys that they do not know.
 """
 
+import itertools
 import json
 import re
 from array import array
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 
+from raftcache.errors import InvalidRequest
 from raftcache.telemetry.names import EventLevel
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 5_000
 """The most events that one request may ask for, which is about what a journal holds."""
+NAMES_MAX = 100
+SEARCH_CHARACTERS_MAX = 200
 LINE_BYTES_MAX = 32 << 10
+REPEATS_DEFAULT = 5
+"""How many events of one name and subject an overview shows. A few such names still fit on one screen."""
 
 # A bytes literal, which may be cut off. Inside another literal its quotes are escaped, and its end is uncertain.
 # So is the end of one in which another seems to begin: the first may be a name, as in '/mnt/b'.
@@ -43,6 +51,11 @@ class JournalEvent:
     shards: list[int]
     fields: dict[str, str]
     """The event's details as text. An aggregate of several events has only the fields that they all share."""
+
+    @property
+    def subject(self) -> tuple[str, ...]:
+        """The peer, namespace and user that the event is about. Events of one name *repeat* each other if it is equal."""
+        return self.fields.get("peer", ""), self.fields.get("namespace", ""), self.fields.get("user", "")
 
     def encode(self) -> str:
         """Returns the event as one line of ASCII, which sorts by time."""
@@ -94,17 +107,60 @@ class EventFilter:
     since_ms: int = 0
     level: int = EventLevel.INFO
     names: tuple[str, ...] = ()
-    node: str = ""
-    """The name or id of the node that reported the events, which may have left the cluster. Empty means any node."""
+    excluded_names: tuple[str, ...] = ()
+    node: tuple[str, ...] = ()
+    """The name and id, as far as known, of the node that reported the events or is their `peer`. Empty means any node."""
     shard: int | None = None
+    search: str = ""
+    """Text that the name or a field's value must contain, in any case."""
     limit: int = LIMIT_DEFAULT
+    repeats_max: int = 0
+    """If not 0, the most events of one name and subject. `limit` then leaves out the most frequent names first."""
+
+    def check(self) -> None:
+        """Raises: `InvalidRequest` if the query would cost too much."""
+        for field, size, size_max in (
+            ("limit", self.limit, LIMIT_MAX),
+            ("names", len(self.names), NAMES_MAX),
+            ("excluded_names", len(self.excluded_names), NAMES_MAX),
+            ("search", len(self.search), SEARCH_CHARACTERS_MAX),
+        ):
+            if size > size_max:
+                what = "the limit" if field == "limit" else f"the length of `{field}`"
+                raise InvalidRequest(f"{what} must be at most {size_max}", metadata={"field": field})
 
     def matches(self, event: JournalEvent) -> bool:
-        """Returns whether `event` meets all of the filter's conditions on time, level, name, node and shard."""
+        """Returns whether `event` meets all conditions."""
         return (
             event.time_ms >= self.since_ms
             and event.level >= self.level
             and (not self.names or event.name in self.names)
-            and (not self.node or self.node in (event.node_name, str(event.node)))
+            and event.name not in self.excluded_names
+            and (
+                not self.node or not {event.node_name, str(event.node), event.fields.get("peer")}.isdisjoint(self.node)
+            )
             and (self.shard is None or self.shard in event.shards)
+            and (not self.search or self.search.lower() in " ".join([event.name, *event.fields.values()]).lower())
         )
+
+    def apply_limits(self, events: Mapping[str, JournalEvent]) -> list[str]:
+        """Returns the lines that `limit` and `repeats_max` keep, oldest first. `events` maps lines to their events."""
+        lines = sorted(events, reverse=True)
+        if self.repeats_max:
+            repeats = _ranks(lines, lambda line: (events[line].name, events[line].subject))
+            lines = sorted((line for line in lines if repeats[line] < self.repeats_max), key=repeats.__getitem__)
+            lines.sort(key=_ranks(lines, lambda line: events[line].name).__getitem__)
+        return sorted(lines[: self.limit])
+
+
+def _ranks(lines: list[str], group_of: Callable[[str], Hashable]) -> dict[str, int]:
+    """Returns for each line how many of its group come before it."""
+    counters = defaultdict[Hashable, Iterator[int]](itertools.count)
+    return {line: next(counters[group_of(line)]) for line in lines}
+
+
+def parse_level(name: str) -> int:
+    """Returns the level of a filter, for which "" means `info`. Raises: `InvalidRequest`."""
+    if name not in ("", "info", "warning", "error"):
+        raise InvalidRequest("the level must be info, warning or error", metadata={"field": "level"})
+    return EventLevel[name.upper() or "INFO"].value

@@ -2,9 +2,9 @@
 
 Rules of this file:
 - Bursts are aggregated. Beyond `UNMERGED_MAX` events of one name in a round (one second), those with the same reason
-  become one event with a count.
-- A full journal drops the oldest event of the name that takes the most space. So elections never displace the one
-  report of damage.
+  and subject become one event with a count.
+- A full journal drops an event of the name that takes the most space: the oldest of its most frequent subject. So
+  elections never displace the one report of damage, nor the flushes of one namespace that of another.
 - Any thread may call. Nothing here waits for a disk or a network: the code that saves and replicates events fetches
   what it lacks.
 
@@ -27,7 +27,7 @@ UNMERGED_MAX = 16
 cluster shard by shard.
 """
 AGGREGATES_MAX = 32
-"""The most groups of merged events per second, one for each pair of name and reason. Further events are merged by name
+"""The most groups of merged events per second, one for each name, reason and subject. Further events are merged by name
 alone.
 """
 SHARDS_MAX = 2_048
@@ -67,12 +67,12 @@ class EventJournal:
         self._numbers = itertools.count()
         self._events: dict[str, JournalEvent] = {}
         """All stored events, by their encoded lines."""
-        self._heaps: dict[str, list[str]] = {}
-        """A heap of the encoded lines for each event name, with the oldest on top."""
+        self._heaps: dict[str, dict[tuple[str, ...], list[str]]] = {}
+        """A heap of the encoded lines for each event name and subject, with the oldest on top."""
         self._bytes: Counter[str] = Counter()
         self._round: Counter[str] = Counter()
         """The number of this node's events of each name since the last `end_round`."""
-        self._aggregates: dict[tuple[str, str], JournalEvent] = {}
+        self._aggregates: dict[tuple[str, ...], JournalEvent] = {}
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
         """Stores or aggregates an event of this node, if it is one of `JOURNALED_EVENTS`."""
@@ -118,14 +118,15 @@ class EventJournal:
         with self._lock:
             return set(self._events)
 
-    def select(self, wanted: EventFilter) -> list[str]:
-        """Returns the encoded lines of the newest events that match `wanted`, oldest first."""
+    def select(self, wanted: EventFilter) -> tuple[list[str], dict[str, int]]:
+        """Returns the encoded events that `wanted` asks for, oldest first, and how many of each name match without its limits."""
         with self._lock:
-            return sorted(line for line, event in self._events.items() if wanted.matches(event))[-wanted.limit :]
+            matching = {line: event for line, event in self._events.items() if wanted.matches(event)}
+        return wanted.apply_limits(matching), dict(Counter(event.name for event in matching.values()))
 
     def _aggregate(self, event: JournalEvent) -> None:
-        """Merges `event` into this round's aggregate with the same name and reason, or starts one."""
-        key = event.name, event.fields.get("reason", "")
+        """Merges `event` into this round's aggregate with the same name, reason and subject, or starts one."""
+        key = event.name, event.fields.get("reason", ""), *event.subject
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key = event.name, ""
         aggregate = self._aggregates.setdefault(key, event)
@@ -144,7 +145,7 @@ class EventJournal:
             event.fields = {}
             line = event.encode()
         self._events[line] = event
-        heapq.heappush(self._heaps.setdefault(event.name, []), line)
+        heapq.heappush(self._heaps.setdefault(event.name, {}).setdefault(event.subject, []), line)
         self._bytes[event.name] += len(line)
         while self._bytes.total() > self._bytes_max:
             self._drop_oldest(max(self._bytes, key=self._bytes.__getitem__))
@@ -152,11 +153,15 @@ class EventJournal:
         self.on_added()
 
     def _drop_oldest(self, name: str) -> None:
-        """Removes the oldest stored event with this `name`, to make space."""
-        line = heapq.heappop(self._heaps[name])
+        """Removes the oldest event of the most frequent subject with this `name`, to make space."""
+        heaps = self._heaps[name]
+        *_, subject = min((-len(heap), heap[0], subject) for subject, heap in heaps.items())
+        line = heapq.heappop(heaps[subject])
         del self._events[line]
         self._bytes[name] -= len(line)
-        if not self._heaps[name]:
+        if not heaps[subject]:
+            del heaps[subject]
+        if not heaps:
             del self._heaps[name], self._bytes[name]
 
 

@@ -48,9 +48,35 @@ def sign_in(browser: Browser, user: str, secret: str) -> None:
 def field_names(value: object) -> set[str]:
     if isinstance(value, dict):
         return set(value).union(
-            *(field_names(inner) for name, inner in value.items() if name not in ("fields", "labels"))
+            *(field_names(inner) for name, inner in value.items() if name not in ("fields", "labels", "omitted"))
         )
     return set().union(*map(field_names, value)) if isinstance(value, list) else set()
+
+
+def check_event_filters(browser: Browser, *, dead: str) -> None:
+    """Uses each filter of the events, after a job has drained the node `dead`."""
+
+    def choose(**values: str) -> None:
+        script = """const form = document.forms.filter; form.reset();
+            for (const [name, value] of Object.entries(arguments[0])) form[name].value = value;
+            form.dispatchEvent(new Event("input"))"""
+        browser.run(script, values)
+
+    def wait_for_only(name: str) -> None:
+        wait_until(lambda: {name} == set(browser.texts("#events td > span")), f"only {name}")
+
+    assert ["All levels", "All nodes"] == browser.texts("#filter :checked")
+    browser.wait_for("#kinds :first-child", "node_down")
+    browser.click("#event-job_submitted")
+    wait_for_only("job_submitted")
+    choose(level="error")
+    browser.wait_for("#events", "No events match")
+    browser.click("#event-job_submitted")
+    wait_for_only("node_down")
+    choose(node=dead, search="JOINED")
+    wait_for_only("joined_cluster")
+    assert [dead] == browser.texts("#events td:nth-child(2)")
+    choose()
 
 
 def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, tmp_path: Path) -> None:
@@ -103,6 +129,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.click("nav [href='#cluster']")
         browser.wait_for("#summary", "Healthy")
         browser.wait_for("#jobs", HOSTILE)
+        browser.click("nav [href='#history']")
         browser.wait_for("#events", "job_submitted")
         assert ([], []) == (browser.texts("main img"), browser.errors())
         assert "TypeError" == browser.run("try { document.body.innerHTML = '<b>' } catch (error) { return error.name }")
@@ -110,6 +137,8 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
 
         third.kill()
         browser.wait_for("#nodes", f"{third.name}● down")
+        check_event_filters(browser, dead=third.name)
+        assert 400 == first.http("/api/v1/events?level=loud")[0]
         second.kill()
         browser.wait_for("#summary", "Quorum lost")
         browser.wait_for("#findings", "raftcache help quorum-lost")
@@ -247,7 +276,7 @@ def large_cluster() -> dict[str, object]:
         "cluster": cluster_document(info),
         "load": load,
         "jobs": {"jobs": [job] * 256},
-        "events": {"events": []},
+        "events": {"events": [], "omitted": {}, "silent_nodes": []},
     }
 
 
@@ -275,7 +304,7 @@ def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width:
         assert browser.run(FITS)
         browser.photograph(f"large-overview-{scheme}")
         browser.click("nav [href='#cluster']")
-        browser.wait_for("#events", "No events")
+        browser.wait_for("nav [aria-current]", "Cluster")
         browser.photograph(f"large-{scheme}")
         assert (1000, 96) == (len(browser.texts("#map button")), len(browser.texts(".node")))
         assert ["3", "777"] == browser.texts("#shards td:first-child")[:2]

@@ -22,7 +22,7 @@ def new_journal(bytes_max: int = BYTES_MAX) -> EventJournal:
 
 def events(journal: EventJournal, wanted: EventFilter = ALL) -> list[JournalEvent]:
     journal.end_round()
-    return [JournalEvent.decode(line) for line in journal.select(wanted)]
+    return [JournalEvent.decode(line) for line in journal.select(wanted)[0]]
 
 
 def loaded(directory: Path) -> EventJournal:
@@ -73,6 +73,28 @@ def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: 
     assert ("damage_found", [99]) == (first.name, last.shards)
 
 
+@pytest.mark.parametrize("field", ["peer", "namespace", "user"])
+def test_repeats_never_displace_an_event_about_something_else(field: str) -> None:
+    """It survives a burst, a full journal and a short listing, although it has the same name."""
+    journal = new_journal(4000)
+    for value in ["frequent"] * 20 + ["rare"]:
+        journal.record("call_too_large", {field: value})
+    for _ in range(100):
+        journal.end_round()
+        journal.record("call_too_large", {field: "frequent"})
+    assert ["rare", "frequent"] == [each.fields[field] for each in events(journal, EventFilter(limit=2, repeats_max=5))]
+
+
+def test_many_subjects_of_one_name_hide_no_other_name() -> None:
+    """Among them, the newest are kept and listed."""
+    journal = new_journal(4000)
+    journal.record("node_down", {"peer": "n3"})
+    for peer in range(100):
+        journal.end_round()
+        journal.record("peer_connected", {"peer": peer})
+    assert ["n3", "98", "99"] == [each.fields["peer"] for each in events(journal, EventFilter(limit=3, repeats_max=5))]
+
+
 @pytest.mark.parametrize(
     ("wanted", "times"),
     [
@@ -80,9 +102,12 @@ def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: 
         (EventFilter(limit=1), [3]),
         (EventFilter(since_ms=2), [2, 3]),
         (EventFilter(level=EventLevel.WARNING), [2]),
-        (EventFilter(names=("node_started",), node="7"), [1]),
-        (EventFilter(shard=0, node="n7"), [3]),
-        (EventFilter(node="n8"), []),
+        (EventFilter(names=("node_started",), node=("7",)), [1]),
+        (EventFilter(shard=0, node=("n7",)), [3]),
+        (EventFilter(node=("n8",)), []),
+        (EventFilter(excluded_names=("disk_low",)), [1, 3]),
+        (EventFilter(search="DISK"), [2]),
+        (EventFilter(search="fell silent"), [3]),
     ],
 )
 def test_filters_select(wanted: EventFilter, times: list[int]) -> None:
@@ -90,7 +115,7 @@ def test_filters_select(wanted: EventFilter, times: list[int]) -> None:
     journal = new_journal()
     for name in ("node_started", "disk_low", "leader_changed", "checkpoint_taken"):
         journal.record(name, {})
-    journal.record("leader_elected", {"shard": 0})
+    journal.record("leader_elected", {"shard": 0, "reason": "n1 fell silent"})
     assert times == [event.time_ms for event in events(journal, wanted)]
 
 

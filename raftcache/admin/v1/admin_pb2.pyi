@@ -383,19 +383,32 @@ class ListEventsRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    EXCLUDED_NAMES_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    REPEATS_MAX_FIELD_NUMBER: _builtins.int
     since_ms: _builtins.int
     """Only events from this time on, in milliseconds since 1970."""
     level: _builtins.str
     """Only events of at least this severity: `info`, `warning` or `error`."""
     node: _builtins.str
-    """Only events of the node with this name or id."""
+    """Only events by or about the node with this name or id."""
     shard: _builtins.int
     """Only events that concern this shard."""
     limit: _builtins.int
     """The maximum number of events; 0 = 100, at most 5,000."""
+    search: _builtins.str
+    """Only events whose name or details contain this text, in any case; at most 200 characters."""
+    repeats_max: _builtins.int
+    """The most events with the same name, `peer`, `namespace` and `user`; 0 = any number. If it is set, `limit` leaves
+    out the most frequent names first, and otherwise the oldest events.
+    """
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only events with one of these names; at most 100 names."""
+
+    @_builtins.property
+    def excluded_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """No events with one of these names; at most 100 names."""
 
     def __init__(
         self,
@@ -406,10 +419,13 @@ class ListEventsRequest(_message.Message):
         node: _builtins.str = ...,
         shard: _builtins.int | None = ...,
         limit: _builtins.int = ...,
+        excluded_names: _abc.Iterable[_builtins.str] | None = ...,
+        search: _builtins.str = ...,
+        repeats_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "level", b"level", "limit", b"limit", "names", b"names", "node", b"node", "shard", b"shard", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "excluded_names", b"excluded_names", "level", b"level", "limit", b"limit", "names", b"names", "node", b"node", "repeats_max", b"repeats_max", "search", b"search", "shard", b"shard", "since_ms", b"since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -423,8 +439,29 @@ class ListEventsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class OmittedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     EVENTS_FIELD_NUMBER: _builtins.int
     SILENT_NODES_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterEvent]:
         """The events, oldest first."""
@@ -433,15 +470,20 @@ class ListEventsResponse(_message.Message):
     def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that did not respond. Their latest events may be missing."""
 
+    @_builtins.property
+    def omitted(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """How many more events of each name matched, but exceeded `limit` or `repeats_max`."""
+
     def __init__(
         self,
         *,
         events: _abc.Iterable[Global___ClusterEvent] | None = ...,
         silent_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        omitted: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "silent_nodes", b"silent_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "omitted", b"omitted", "silent_nodes", b"silent_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

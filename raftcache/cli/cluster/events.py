@@ -2,6 +2,7 @@
 
 import difflib
 import time
+from collections import Counter
 from typing import Any
 
 import click
@@ -23,7 +24,7 @@ from raftcache.cli.toolkit.output import (
     write_json,
 )
 from raftcache.clock import SystemClock
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, REPEATS_DEFAULT
 from raftcache.telemetry.journal import JOURNALED_EVENTS
 
 FOLLOW_SECONDS = 1.0
@@ -62,15 +63,18 @@ def _parse_event_name(text: str) -> str:
 @click.option(
     "--event", "names", type=_parse_event_name, multiple=True, metavar="NAME", help="Only this event; may be repeated."
 )
-@click.option("--node", metavar="NODE", help="Only what this node reported; it may have left the cluster.")
-@click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
 @click.option(
-    "--limit",
-    type=click.IntRange(1, LIMIT_MAX),
-    default=LIMIT_DEFAULT,
-    show_default=True,
-    help="Show only the newest N.",
+    "--exclude",
+    "excluded_names",
+    type=_parse_event_name,
+    multiple=True,
+    metavar="NAME",
+    help="Not this event; may be repeated.",
 )
+@click.option("--search", metavar="TEXT", help="Only events with this text in their name or details.")
+@click.option("--node", metavar="NODE", help="Only events by or about this node; it may have left the cluster.")
+@click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
+@click.option("--limit", type=click.IntRange(1, LIMIT_MAX), metavar="N", help="Show the newest N, with all repeats.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 def events(target: Target, output: str, follow: bool, **conditions: Any) -> None:
     """Show what has happened in the cluster, and why.
@@ -78,33 +82,43 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
     Lists elections, jobs, damage, and nodes that joined or left, oldest first. The cluster keeps a few thousand events,
     including those of nodes that are gone. The command needs no quorum.
 
+    It shows up to 100 events, and of those that repeat only the newest five, so that frequent events hide no rare one.
+    With --event or --limit it shows the repeats too.
+
     \b
     raftcache events --since 1h --level warning
     raftcache events --shard 1 --event leader_elected
+    raftcache events --search flush
     raftcache events --follow -o json | jq '.events[]'
     """
     request = admin_pb2.ListEventsRequest(**conditions)
+    if not request.limit:
+        request.repeats_max = LIMIT_DEFAULT if request.names else REPEATS_DEFAULT
     found = _list_events(target, request)
     if found.silent_nodes:
         note(f"no response from {', '.join(found.silent_nodes)}: their last events may be missing")
-    _print_events(list(found.events), list(found.silent_nodes), output)
+    _print_events(found, output)
+    if found.omitted and not request.limit and output != JSON:
+        counts = ", ".join(f"{count:,} {name}" for name, count in Counter(found.omitted).most_common())
+        note(f"older events not shown: {printable(counts.encode())}; --limit {LIMIT_MAX} shows them")
     if follow:
-        _follow(target, request, list(found.events), output)
+        _follow(target, request, found, output)
     elif not found.events and output != JSON:
         note("no such events")
 
 
 def _follow(
-    target: Target, request: admin_pb2.ListEventsRequest, shown: list[admin_pb2.ClusterEvent], output: str
+    target: Target, request: admin_pb2.ListEventsRequest, shown: admin_pb2.ListEventsResponse, output: str
 ) -> None:
     """Prints new events until it is interrupted. `shown` holds those that are already printed."""
-    # What --limit has left out stays out.
-    first = (shown[0].time_ms, shown[0].id) if len(shown) == request.limit else (0, "")
-    seen = {(event.time_ms, event.id) for event in shown}
-    request.limit = LIMIT_MAX
+    seen = {(event.time_ms, event.id) for event in shown.events}
+    # What the first listing has left out stays out.
+    omitted_until = dict.fromkeys(shown.omitted, max(seen, default=(0, "")))
+    omitted_until |= {event.name: (event.time_ms, event.id) for event in shown.events if event.name in shown.omitted}
+    request.limit, request.repeats_max = LIMIT_MAX, 0
     while True:
         time.sleep(FOLLOW_SECONDS)
-        newest_ms = min(max(seen, default=first)[0], SystemClock().wall_ms())
+        newest_ms = min(max(seen, default=(0, ""))[0], SystemClock().wall_ms())
         request.since_ms = max(request.since_ms, newest_ms - LATE_MS)
         seen = {each for each in seen if each[0] >= request.since_ms}
         try:
@@ -112,10 +126,14 @@ def _follow(
         except CliError as failure:
             note(f"raftcache: {failure.message}")
             continue
-        new = {key: event for event in found.events if (key := (event.time_ms, event.id)) > first and key not in seen}
+        new = {
+            key: event
+            for event in found.events
+            if (key := (event.time_ms, event.id)) > omitted_until.get(event.name, (0, "")) and key not in seen
+        }
         seen.update(new)
         if new:
-            _print_events(list(new.values()), list(found.silent_nodes), output)
+            _print_events(admin_pb2.ListEventsResponse(events=new.values(), silent_nodes=found.silent_nodes), output)
 
 
 def _list_events(target: Target, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
@@ -124,12 +142,11 @@ def _list_events(target: Target, request: admin_pb2.ListEventsRequest) -> admin_
         return admin.query(request)
 
 
-def _print_events(found: list[admin_pb2.ClusterEvent], silent: list[str], output: str) -> None:
-    """Prints events. Only the JSON output lists `silent`, the nodes that did not respond."""
+def _print_events(found: admin_pb2.ListEventsResponse, output: str) -> None:
     if output == JSON:
-        write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
+        write_json("events", as_document(found, events=[event_document(event) for event in found.events]))
     else:
-        for event in found:
+        for event in found.events:
             click.echo(event_text(event, fit=terminal_size() is not None))
 
 

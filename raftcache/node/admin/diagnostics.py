@@ -2,13 +2,14 @@
 None needs a quorum.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
+from dataclasses import replace
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
 from raftcache.node.admin.event_replication import LIST_EVENTS, event_peers
-from raftcache.node.admin.model import EXAMINE_NODE, NODE_LOAD, ClusterLoad, NodeExamination
+from raftcache.node.admin.model import EXAMINE_NODE, NODE_LOAD, ClusterLoad, EventListing, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.telemetry.events import EventFilter, JournalEvent
@@ -22,14 +23,29 @@ class DiagnosticsAdmin:
         self._node = node
         self._peers = PeerClient(node)
 
-    async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
-        """Returns the newest events that match `wanted`, oldest first, and the names of the nodes that did not respond."""
+    async def events(self, wanted: EventFilter) -> EventListing:
+        """Returns the events that `wanted` asks for. A node id in an event's `peer` field becomes the node's name.
+
+        Raises: `InvalidRequest`.
+        """
+        wanted.check()
         metadata = self._node.require_engine().metadata
+        names = {str(node): entry.name for node, entry in metadata.nodes.items()}
+        node = next((pair for pair in names.items() if set(pair) & set(wanted.node)), wanted.node)
         sources = self._sources(metadata)
-        responses = await self._peers.call_all(sources, LIST_EVENTS, wanted)
-        lines = {line for response in responses.values() for line in response}
-        silent = [metadata.display_name(node) for node in sources - responses.keys()]
-        return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
+        responses = await self._peers.call_all(sources, LIST_EVENTS, replace(wanted, node=node))
+        lines, matching = set[str](), Counter[str]()
+        for selected, counts in responses.values():
+            lines.update(selected)
+            matching |= Counter(counts)  # The journals are copies of each other, so the highest count is the best.
+        found = {line: JournalEvent.decode(line) for line in newest_lines(lines, 2 * BYTES_MAX)}
+        events = [found[line] for line in wanted.apply_limits(found)]
+        for event in events:
+            if event.fields.get("peer") in names:
+                event.fields["peer"] = names[event.fields["peer"]]
+        omitted = matching - Counter(event.name for event in events)
+        silent = sorted(map(metadata.display_name, sources - responses.keys()))
+        return EventListing(events, dict(omitted.most_common()), silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
         """Returns the nodes to ask for events: this node and the `event_peers`, or all if one peer is unreachable."""
@@ -64,13 +80,3 @@ class DiagnosticsAdmin:
                 if namespace in names:
                     load.namespaces[names[namespace]][what] += rate
         return load
-
-
-def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:
-    """Decodes journal lines into events, oldest first. A node id in an event's `peer` field becomes the node's name."""
-    names = {str(node): entry.name for node, entry in metadata.nodes.items()}
-    events = [JournalEvent.decode(line) for line in reversed(newest_first)]
-    for event in events:
-        if event.fields.get("peer") in names:
-            event.fields["peer"] = names[event.fields["peer"]]
-    return events

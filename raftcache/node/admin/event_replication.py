@@ -28,8 +28,8 @@ PAGE_BYTES = LINE_BYTES_MAX
 journal takes half a minute.
 """
 
-LIST_EVENTS = Rpc(76, EventFilter, list[str], timeout_ms=1500)
-"""The RPC that returns the encoded events in the receiver's journal that match a filter."""
+LIST_EVENTS = Rpc(76, EventFilter, tuple[list[str], dict[str, int]], timeout_ms=1500)
+"""The RPC that returns the encoded events in the receiver's journal that match a filter, and their counts by name."""
 STORE_EVENTS = Rpc(77, list[str], str, timeout_ms=2000)
 """The RPC that adds encoded events to the receiver's journal. It returns the id of the receiver's process."""
 

@@ -9,6 +9,7 @@ from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.tables.namespaces import Namespace
+from raftcache.telemetry.events import JournalEvent
 from raftcache.telemetry.facts import NodeFacts
 
 
@@ -164,6 +165,16 @@ class NamespaceInfo:
     expirations: int = 0
     version: str = ""
     """A token that differs after any change of the namespace's keys other than an expiry."""
+
+
+@dataclass(slots=True)
+class EventListing:
+    """The events that a query has found, oldest first."""
+
+    events: list[JournalEvent]
+    omitted: dict[str, int]
+    """How many more events of each name match, but exceed the query's limits. The most frequent name comes first."""
+    silent_nodes: list[str]
 
 
 @dataclass(slots=True)

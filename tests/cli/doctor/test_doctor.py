@@ -195,7 +195,9 @@ def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch)
     def ask(*_: object) -> admin_pb2.ListEventsResponse:
         if isinstance(response := next(responses), BaseException):
             raise response
-        return admin_pb2.ListEventsResponse(events=[{"time_ms": each, "name": str(each)} for each in response])
+        return admin_pb2.ListEventsResponse(
+            events=[{"time_ms": each, "name": str(each)} for each in response], omitted={"1": 1}
+        )
 
     monkeypatch.setattr(events, "_list_events", ask)
     monkeypatch.setattr(events, "FOLLOW_SECONDS", 0)

@@ -3,6 +3,7 @@
 import pytest
 
 from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, event_peers
+from raftcache.node.outages import DOWN_SECONDS, OutageReporter
 from raftcache.node.status import ProcessFindings
 from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, EventJournal
@@ -42,7 +43,8 @@ class Journals:
         return [call for call in self.nodes.calls[before:] if call.kind == STORE_EVENTS.number]
 
     def ask(self, node: InProcessNode) -> tuple[list[JournalEvent], list[str]]:
-        return administer(self.nodes, node.administration.diagnostics.events(EventFilter(limit=LIMIT_MAX)))
+        found = administer(self.nodes, node.administration.diagnostics.events(EventFilter(limit=LIMIT_MAX)))
+        return found.events, found.silent_nodes
 
 
 def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
@@ -85,6 +87,21 @@ def test_a_page_that_gets_lost_is_sent_again() -> None:
     journals.nodes.tick(21)
     journals.copy()
     assert [1, 1, 1] == [len(journals.of[node].lines()) for node in journals.peers]
+
+
+def test_an_outage_is_reported_once_and_a_short_one_not_at_all() -> None:
+    """The events name the member, so they stay readable after its removal."""
+    nodes = InProcessCluster(3)
+    reporter = OutageReporter(nodes[1].server)
+    for seconds in (DOWN_SECONDS, 60):
+        nodes[3].crash()
+        for _ in range(seconds):
+            reporter.tick()
+        nodes[3].start()
+        nodes.tick()
+        reporter.tick()
+    assert ["n3"] == [each["peer"] for each in nodes[1].observer.of("node_down")]
+    assert [{"peer": "n3", "seconds": 60}] == nodes[1].observer.of("node_up")
 
 
 def test_full_journals_come_to_rest() -> None:

@@ -4,17 +4,12 @@ import json
 from dataclasses import asdict
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.admin.messages import from_message, to_message
 from raftcache.ids import NodeId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, redact_keys
-from raftcache.telemetry.names import EventLevel
-
-NAMES_MAX = 100
-"""The maximum number of event names in the filter of one `ListEvents` request."""
-_LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.WARNING, "error": EventLevel.ERROR}
+from raftcache.telemetry.events import LIMIT_DEFAULT, EventFilter, parse_level, redact_keys
 
 
 class DiagnosticsService:
@@ -26,24 +21,20 @@ class DiagnosticsService:
     async def list_events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
         """Returns the newest events that match the filter, and the names of the nodes that did not respond.
 
-        Raises: `InvalidRequest` for an unknown level, too high a limit or too many event names.
+        Raises: `InvalidRequest` for an unknown level, or a filter that exceeds its limits.
         """
-        if request.level not in _LEVELS:
-            raise InvalidRequest("the level must be info, warning or error", metadata={"field": "level"})
-        if request.limit > LIMIT_MAX:
-            raise InvalidRequest(f"the limit must be at most {LIMIT_MAX}", metadata={"field": "limit"})
-        if len(request.names) > NAMES_MAX:
-            raise InvalidRequest(f"name at most {NAMES_MAX} events", metadata={"field": "names"})
         wanted = from_message(
             EventFilter,
             request,
-            level=_LEVELS[request.level].value,
+            level=parse_level(request.level),
             names=tuple(request.names),
+            excluded_names=tuple(request.excluded_names),
+            node=(request.node,) if request.node else (),
             limit=request.limit or LIMIT_DEFAULT,
         )
-        events, silent = await self._admin.diagnostics.events(wanted)
-        messages = [to_message(admin_pb2.ClusterEvent, event, level=event.level.name.lower()) for event in events]
-        return admin_pb2.ListEventsResponse(events=messages, silent_nodes=silent)
+        found = await self._admin.diagnostics.events(wanted)
+        messages = [to_message(admin_pb2.ClusterEvent, event, level=event.level.name.lower()) for event in found.events]
+        return to_message(admin_pb2.ListEventsResponse, found, events=messages)
 
     async def examine_node(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
         """Returns a JSON description of one node's settings and machine and, on request, its metrics. If the node

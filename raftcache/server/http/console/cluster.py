@@ -5,6 +5,7 @@ class. Ids of nodes and clusters are strings, because JavaScript rounds numbers 
 raises `Unavailable` if the node belongs to no cluster.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 from raftcache.catalog.jobs import Job
@@ -14,11 +15,17 @@ from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
 from raftcache.node.node import Node
 from raftcache.statemachine.tables.namespaces import UNLIMITED
-from raftcache.telemetry.events import EventFilter, JournalEvent, redact_keys
+from raftcache.telemetry.events import (
+    LIMIT_DEFAULT,
+    REPEATS_DEFAULT,
+    EventFilter,
+    JournalEvent,
+    parse_level,
+    redact_keys,
+)
 
 Document = dict[str, Any]
 
-EVENTS_MAX = 100
 ENDED_JOBS_MAX = 10
 """The most ended jobs that the console shows: one screenful. `raftcache jobs list --ended` shows more."""
 
@@ -57,10 +64,22 @@ async def fetch_jobs(node: Node) -> Document:
     return {"jobs": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
 
 
-async def fetch_events(node: Node) -> Document:
-    """Returns the console's document of the latest events of all nodes, newest first."""
-    found, _ = await ClusterAdmin(node).diagnostics.events(EventFilter(limit=EVENTS_MAX))
-    return {"events": [_event_document(event) for event in reversed(found)]}
+async def fetch_events(node: Node, query: Mapping[str, str]) -> Document:
+    """Returns the document of /api/v1/events for the parameters in `query`. Raises: `InvalidRequest`."""
+    name, source = query.get("event"), query.get("node")
+    wanted = EventFilter(
+        level=parse_level(query.get("level", "")),
+        names=(name,) if name else (),
+        node=(source,) if source else (),
+        search=query.get("search", ""),
+        repeats_max=LIMIT_DEFAULT if name else REPEATS_DEFAULT,
+    )
+    found = await ClusterAdmin(node).diagnostics.events(wanted)
+    return {
+        "events": [_event_document(event) for event in reversed(found.events)],
+        "omitted": found.omitted,
+        "silent_nodes": found.silent_nodes,
+    }
 
 
 def _namespace_document(info: NamespaceInfo) -> Document:

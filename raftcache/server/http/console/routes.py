@@ -3,7 +3,8 @@
 Rules of this file:
 - Viewers share the work: a document is built once for all who wait, and cached for `CACHE_NS`. Without viewers no node
   is asked. Key names are filtered afterwards, for each viewer.
-- The key browser is not cached, because it reads with its viewer's rights.
+- The key browser is not cached, because it reads with its viewer's rights. Nor are filtered events, of which one query
+  runs at a time.
 - No cached document needs a quorum, because the console matters most when there is none.
 - The tasks belong to no task group, so a bug in one fails its requests and leaves the node running.
 """
@@ -51,6 +52,8 @@ class WebConsole:
     """The routes of the web console: its static files, and its API under /api/v1/."""
 
     def __init__(self, node: Node, rules: ConsoleAccess, access: RequestAccess, keys: KeyBrowser) -> None:
+        self._node = node
+        self._event_query = asyncio.Lock()
         self._keys = keys
         self._rules = rules
         self._access = access
@@ -61,7 +64,7 @@ class WebConsole:
             "/api/v1/namespaces": CachedDocument(node.clock, partial(cluster.fetch_namespaces, node)),
             "/api/v1/clients": CachedDocument(node.clock, partial(clients.fetch_clients, node)),
             "/api/v1/jobs": CachedDocument(node.clock, partial(cluster.fetch_jobs, node)),
-            "/api/v1/events": CachedDocument(node.clock, partial(cluster.fetch_events, node)),
+            "/api/v1/events": CachedDocument(node.clock, partial(cluster.fetch_events, node, {})),
             "/api/v1/load": CachedDocument(node.clock, partial(load.fetch_cluster_load, node)),
         }
 
@@ -71,7 +74,9 @@ class WebConsole:
         for path in self._files:
             access.public.add(router.add_get(path, partial(self._show_file, path)).resource)
         for path, document in self._documents.items():
-            router.add_get(path, partial(self._show_document, document))
+            router.add_get(
+                path, partial(self._show_events if path == "/api/v1/events" else self._show_document, document)
+            )
         router.add_get("/api/v1/keys", partial(self._browse, self._search_keys))
         router.add_get("/api/v1/key", partial(self._browse, self._read_key))
         router.add_get("/api/v1/session", access.show_session)
@@ -103,6 +108,18 @@ class WebConsole:
         elif "clients" in document:
             document = clients.without_private(document, partial(self._rules.shows_requests_of, request))
         return web.json_response(document, status=status)
+
+    async def _show_events(self, unfiltered: "CachedDocument", request: web.Request) -> web.Response:
+        if not request.query:
+            return await self._show_document(unfiltered, request)
+        async with self._event_query:
+            await connection_of(request).server.wait_for_turn()
+            try:
+                return web.json_response(await cluster.fetch_events(self._node, request.query))
+            except RaftCacheError as error:
+                return web.json_response(
+                    {"error": error.message}, status=400 if isinstance(error, InvalidRequest) else 503
+                )
 
     async def _browse(
         self, read: Callable[[web.Request, str], Awaitable[Document | None]], request: web.Request

@@ -5,12 +5,13 @@ import { closeKeyBrowser, openKeyBrowser } from "./keys.js";
 import { VIEWS, selected, verdict } from "./views.js";
 
 const REFRESH_MS = 5_000;
+const TYPING_MS = 250;
 const LARGE_CELLS_MAX = 80;
 const LARGE_NODES_MAX = 15;
 
 const NO_LOAD = { nodes: [], shards: [], namespaces: [], history: {} };
 // The documents that each tab needs besides those of the summary.
-const TABS = { overview: ["jobs"], cluster: ["jobs", "events"], requests: ["clients"], browser: [] };
+const TABS = { overview: ["jobs"], cluster: ["jobs"], history: ["events"], requests: ["clients"], browser: [] };
 const SUMMARY = ["session", "cluster", "load", "namespaces"];
 const documents = {};
 const errors = new Map(); // by document; it keeps its last content, greyed out
@@ -18,6 +19,11 @@ const errors = new Map(); // by document; it keeps its last content, greyed out
 // --- The page ---
 
 const openTab = () => Object.keys(TABS).find((name) => location.hash === `#${name}`) ?? "overview";
+
+function eventQuery() {
+  const conditions = [...new FormData(byId("filter")), ["event", selected.event]];
+  return `?${new URLSearchParams(conditions.filter(([, value]) => value))}`;
+}
 
 function showTab() {
   for (const part of document.querySelectorAll("[data-tabs]")) part.hidden = !part.dataset.tabs.split(" ").includes(openTab());
@@ -29,7 +35,7 @@ function draw() {
   showTab();
   const { cluster } = documents;
   const load = errors.has("load") ? NO_LOAD : documents.load;
-  const focused = document.activeElement.id;
+  const [focused, source] = [document.activeElement.id, byId("sources").value];
   if (!cluster?.nodes.some((each) => each.node === selected.node)) selected.node = null;
   byId("nodes").classList.toggle("dense", cluster?.nodes.length > LARGE_NODES_MAX);
   byId("map").classList.toggle("dense", cluster?.shards.length > LARGE_CELLS_MAX);
@@ -39,6 +45,7 @@ function draw() {
       if (documents[name]) show(id, view(documents[name], load, documents));
     }
   }
+  byId("sources").value = cluster?.nodes.some((each) => each.name === source) ? source : "";
   show("errors", [...new Set(errors.values())].map((text) => html("p", {}, prose(text))));
   document.title = `${errors.has("cluster") ? "Unknown" : verdict(cluster)[0]} · raftcache`;
   if (focused) byId(focused)?.focus({ preventScroll: true });
@@ -47,7 +54,7 @@ function draw() {
 // Returns what to tell the user above the login form if the node wants other credentials, and otherwise null.
 async function fetchDocument(name) {
   try {
-    const response = await call(name);
+    const response = await call(name === "events" ? name + eventQuery() : name);
     const body = await response.json();
     if (response.status === 401) return documents.session ? "Your session has ended." : "";
     if (response.status === 403) return body.error;
@@ -74,14 +81,15 @@ async function refresh() {
   clearTimeout(timer);
   if (refreshing || !byId("login").hidden) return;
   refreshing = true;
-  const tab = openTab();
+  const [tab, query] = [openTab(), eventQuery()];
   const needed = [...SUMMARY, ...TABS[tab]];
   for (const name of errors.keys()) if (!needed.includes(name)) errors.delete(name);
   const refusal = (await Promise.all(needed.map(fetchDocument))).find((each) => each !== null);
   refreshing = false;
   if (refusal !== undefined) return askForCredentials(refusal);
   document.querySelector("main").hidden = false;
-  timer = tab === openTab() ? setTimeout(refreshIfLive, REFRESH_MS) : setTimeout(refresh);
+  clearTimeout(timer);
+  timer = tab === openTab() && query === eventQuery() ? setTimeout(refreshIfLive, REFRESH_MS) : setTimeout(refresh);
   draw();
   if (!errors.has("cluster")) byId("updated").textContent = `updated ${moment(Date.now())}`;
 }
@@ -93,6 +101,7 @@ function askForCredentials(refusal) {
   for (const name of Object.keys(documents)) documents[name] = null;
   errors.clear();
   closeKeyBrowser();
+  byId("filter").reset();
   for (const id of ["errors", "updated", ...Object.values(VIEWS).flatMap(Object.keys)]) show(id, []);
   show("refusal", refusal);
   document.title = "Sign in · raftcache";
@@ -131,11 +140,17 @@ async function signOut() {
 }
 
 byId("login").addEventListener("submit", signIn);
+byId("filter").addEventListener("submit", (event) => event.preventDefault());
+byId("filter").addEventListener("input", () => {
+  clearTimeout(timer);
+  timer = setTimeout(refresh, TYPING_MS);
+});
 document.addEventListener("click", ({ target }) => {
   if (target.id === "logout") return signOut();
   const button = target.closest("main button[name]");
   if (!button) return;
   selected[button.name] = selected[button.name] === button.value ? null : button.value;
+  if (button.name === "event") return refresh();
   location.hash = "cluster";
   draw();
 });

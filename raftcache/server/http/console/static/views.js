@@ -7,9 +7,11 @@ import {
 const SHARD_ROWS_MAX = 8;
 const LIKE_FINDINGS_MAX = 3;
 const NEARLY_FULL = 0.9;
+const LEVELS = ["error", "warning", "info"];
 
-export const selected = { node: null, shard: null };
+export const selected = { node: null, shard: null, event: null };
 
+const { compare } = new Intl.Collator("en", { numeric: true });
 const sum = (items, field) => items.reduce((total, each) => total + each[field], 0);
 const hitPercent = (hits, misses) => (hits + misses ? (100 * hits) / (hits + misses) : null);
 const ratio = (value) => (value == null ? "–" : `${Math.floor(10 * value) / 10}%`);
@@ -158,7 +160,6 @@ function chart(title, note, format, step, lines) {
 function nodes(cluster, load) {
   const loads = new Map(load.nodes.map((each) => [each.node, each]));
   const site = (node) => joined(...["zone", "rack", "host"].map((label) => node.labels[label] && `${label} ${node.labels[label]}`));
-  const { compare } = new Intl.Collator("en", { numeric: true });
   const sorted = [...cluster.nodes].sort((a, b) => compare(site(a), site(b)) || compare(a.name, b.name));
   return groups(sorted, site).map(([label, members]) =>
     html("div", { class: "site", style: { "--count": members.length } },
@@ -246,11 +247,29 @@ function jobs({ jobs: all }) {
         moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && `${job.done} of ${job.total}`, job.reason, job.note)))));
 }
 
-function events({ events: all }) {
-  if (!all.length) return empty("No events yet.");
-  return table(["Time", "Node", "Event", "Details"], all.map((each) => [
+const sources = (cluster) =>
+  [html("option", { value: "" }, "All nodes"), ...cluster.nodes.map((each) => each.name).sort(compare).map((name) => html("option", {}, name))];
+
+// A button for each name of an event, the most severe first. The selected one stays, so that it can be released.
+function kinds({ events: all, omitted }) {
+  const named = groups([...all].sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level) || compare(a.event, b.event)), (each) => each.event);
+  return (all.length || !selected.event ? named : [[selected.event, []]]).map(([name, alike]) =>
+    choice("event", name, { class: alike[0]?.level ?? "" }, name, " ", small(number(alike.length + (omitted[name] ?? 0))), name === selected.event ? " ✕" : ""));
+}
+
+function events({ events: all, omitted, silent_nodes: silent }) {
+  const more = Object.entries(omitted).map(([name, count]) => `${number(count)} ${name}`).join(", ");
+  const notes = [
+    more && `Older events not shown: ${more}. ${selected.event ? "`raftcache events --limit 5000` has all." : "Select a name to see them."}`,
+    silent.length && `No response from ${silent.join(", ")}: their last events may be missing.`,
+  ];
+  return [...notes.map((text) => text && html("p", { class: "muted" }, prose(text))), all.length ? eventTable(all) : empty("No events match.")];
+}
+
+function eventTable(all) {
+  return table(["Time", "Reported by", "Event", "Details"], all.map((each) => [
     small(moment(each.time_ms)), each.node,
-    [html("span", { class: each.level }, each.event), small(each.count > 1 ? ` ×${each.count}` : "")],
+    [html("span", { class: each.level, title: each.level }, each.event), small(each.count > 1 ? ` ×${each.count}` : "")],
     small(joined(
       each.shards.length && `shard ${each.shards.join(", ")}`,
       ...Object.entries(each.fields).map(([name, value]) => value && `${name}: ${value}`))),
@@ -265,10 +284,10 @@ const account = ({ user, session }) =>
 // By the document that they show, then by the id of their place in the page.
 export const VIEWS = {
   session: { account },
-  cluster: { identity, summary, safety, findings, nodes, map, shards },
+  cluster: { identity, summary, safety, findings, nodes, map, shards, sources },
   load: { charts, latencies, keys, failures },
   namespaces: { namespaces },
   clients: { clients, slow },
   jobs: { jobs, running: ({ jobs: all }) => all.some((job) => !job.ended_ms) && jobs({ jobs: all.filter((job) => !job.ended_ms) }) },
-  events: { events },
+  events: { kinds, events },
 };
