@@ -55,7 +55,7 @@ def _figures() -> list[Panel]:
         _figure("Hit ratio", "percentunit", _hit_ratio(), absent="no reads"),
         _figure("Latency, p99", "s", _quantile(0.99, _REQUESTS) + " >= 0", absent="no requests"),
         _figure("Operations", "ops", _rate("@operations_total")),
-        _figure("Errors", "ops", errors),
+        _figure("Errors", "ops", errors, red_from=0.001),
         _figure("Keys", "short", "sum(@namespace_keys)"),
         _figure("Nodes up", "short", "count(@build_info)", absent="0"),
         _figure("Shards without quorum", "short", _WITHOUT_QUORUM, legend="{{kind}}", red_from=1),
@@ -98,6 +98,7 @@ def _cache_rows() -> dict[str, list[Panel]]:
                 "ops",
                 "UNAVAILABLE and UNKNOWN point to the cluster, RESOURCE_EXHAUSTED to a quota or limit.",
                 {"{{code}}": _rate(_FAILED, "code"), "{{code}} in batches": _rate("@batch_errors_total", "code")},
+                shades="red",
             ),
             _graph(
                 "Clients",
@@ -119,6 +120,12 @@ def _cache_rows() -> dict[str, list[Panel]]:
                 {f"{_NAMESPACE}, {what}": _quota_used(what) for what in ("bytes", "keys")},
             ),
             _graph(
+                "Keys",
+                "short",
+                "A sudden fall is a flush, or a shard without a leader.",
+                {_NAMESPACE: "sum by (namespace) (@namespace_keys)"},
+            ),
+            _graph(
                 "Size",
                 "bytes",
                 "The size of one copy of each namespace.",
@@ -136,6 +143,7 @@ def _cache_rows() -> dict[str, list[Panel]]:
             _graph(
                 "Free memory", "bytes", "A node refuses writes before it runs out.", {_NODE: "@node_memory_free_bytes"}
             ),
+            _graph("Disk use", "bytes", "The log and the replicas of each node.", {_NODE: "@node_disk_used_bytes"}),
             _graph(
                 "Free disk space",
                 "bytes",
@@ -150,6 +158,7 @@ def _cache_rows() -> dict[str, list[Panel]]:
                     "refused at a limit": _rate("@rpc_overloaded_total"),
                     "waited for eviction": _rate("@eviction_stalls_total"),
                 },
+                shades="orange",
             ),
         ],
     }
@@ -216,6 +225,7 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                     "without quorum, {{kind}}": _WITHOUT_QUORUM,
                     "under-replicated, {{kind}}": "max by (kind) (@cluster_shards_under_replicated)",
                 },
+                shades="red",
             ),
             _graph(
                 "Damaged replicas",
@@ -225,6 +235,7 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                     what.replace("_", " "): f"sum(@node_replicas_{what})"
                     for what in ("stopped", "state_lost", "log_incomplete")
                 },
+                shades="red",
             ),
         ],
         "What is the cluster changing?": [
@@ -243,6 +254,7 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                 "ops",
                 "The audit log names the users.",
                 {"{{event}}": _rate("@audit_records_total", "event")},
+                shades="blue",
             ),
             _graph(
                 "Time until certificates expire",
@@ -297,9 +309,13 @@ def _figure(
     return _panel("stat", title, {legend: query}, defaults | {"color": {"mode": "thresholds"}})
 
 
-def _graph(title: str, unit: str, description: str, queries: dict[str, str]) -> Panel:
-    """Returns a panel that shows `queries`, which are given by their legends, over time."""
-    defaults = {"unit": unit, "min": 0, "color": {"mode": "palette-classic"}}
+def _graph(title: str, unit: str, description: str, queries: dict[str, str], *, shades: str = "") -> Panel:
+    """Returns a panel that shows `queries`, which are given by their legends, over time.
+
+    A panel with failures names a colour in `shades`, because Grafana's own palette begins with green.
+    """
+    color = {"mode": "shades", "fixedColor": shades} if shades else {"mode": "palette-classic"}
+    defaults = {"unit": unit, "min": 0, "color": color}
     return _panel("timeseries", title, queries, defaults) | {"description": description}
 
 

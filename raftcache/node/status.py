@@ -1,5 +1,6 @@
 """What a node reports about itself and its replicas. `admin.cluster_status` combines the reports of all nodes."""
 
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
@@ -17,6 +18,7 @@ from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.headroom import lacking_headroom
 from raftcache.statemachine.model.slots import is_pinned
+from raftcache.storage.state.store import StateLost
 
 ROLE_NAMES: Final = {
     RaftRole.FOLLOWER: "follower",
@@ -223,6 +225,19 @@ def node_status(
             UnopenedReplica(replica, each.shard, each.reason) for replica, each in engine.lifecycle.absent.items()
         ],
     )
+
+
+def disk_used_bytes(engine: Engine) -> int:
+    """Returns the disk space of the node's log and databases, with their free pages and unfinished copies."""
+    total = engine.wal.log_bytes
+    for replica in engine.replicas.values():
+        state = replica.state
+        with suppress(StateLost, OSError):  # The replica meets the same error at its next step.
+            total += (
+                state.space()[0] + state.unused_bytes() if engine.registry.has_state(replica) else state.file_bytes()
+            )
+            total += state.state_copies.draft_bytes()
+    return total
 
 
 def _hot_slot(engine: Engine) -> int | None:

@@ -4,7 +4,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import NO_REPLICA
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node
-from raftcache.node.status import ROLE_NAMES
+from raftcache.node.status import ROLE_NAMES, disk_used_bytes
 from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.headroom import lacking_headroom
@@ -32,6 +32,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         namespaces=_sample_namespaces(engine, node.env.activity),
         peers=_sample_peers(network),
         disk_free_bytes=disk_free_bytes,
+        disk_used_bytes=disk_used_bytes(engine),
         disk_lacking_bytes=lacking_headroom(node.env, engine.registry)[0],
         disk_full=bool(engine.space_guard.disk_low),
         memory_full=bool(engine.space_guard.memory_low),

@@ -273,6 +273,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_STATE_LOST, lambda node: sum(sample.state_lost for sample in node.shards)),
     (names.NODE_RETAINED_BYTES, lambda node: sum(sample.retained_bytes for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),
+    (names.NODE_DISK_USED, lambda node: node.disk_used_bytes),
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
     (names.NODE_MEMORY_LIMIT, lambda node: node.memory_limit_bytes),
     (names.NODE_MEMORY_FREE, lambda node: node.memory_free_bytes),

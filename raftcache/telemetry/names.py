@@ -432,6 +432,9 @@ NODE_RETAINED_BYTES = _gauge(
 NODE_FULL = _gauge(
     "raftcache_node_replicas_full", "Replicas whose state nears storage.shard_bytes_max; their leaders refuse writes."
 )
+NODE_DISK_USED = _gauge(
+    "raftcache_node_disk_used_bytes", "Disk space of the log and the replicas, with their free pages."
+)
 NODE_DISK_FREE = _gauge("raftcache_node_disk_free_bytes", "Free space on the disk of the data directory.")
 NODE_MEMORY_LIMIT = _gauge(
     "raftcache_node_memory_limit_bytes", "The node's memory limit: the smallest of setting, cgroup and machine."

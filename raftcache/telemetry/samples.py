@@ -79,6 +79,7 @@ class NodeSample:
     shards: Sequence[ShardSample] = field(default_factory=tuple)
     peers: Sequence[PeerSample] = field(default_factory=tuple)
     namespaces: Mapping[str, NamespaceSample] = field(default_factory=dict)
+    disk_used_bytes: int = 0
     disk_free_bytes: int = 0
     memory_limit_bytes: int = 0
     memory_free_bytes: int = 0

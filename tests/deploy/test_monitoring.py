@@ -144,6 +144,14 @@ def test_the_dashboard_uses_only_metrics_that_exist() -> None:
     assert set() < set(re.findall(r"raftcache_\w+", " ".join(queries().values()))) <= existing
 
 
+def test_no_graph_shows_failures_in_green() -> None:
+    """Grafana's default palette would."""
+    top = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    graphs = [panel for each in top for panel in each.get("panels", [each]) if panel["type"] == "timeseries"]
+    failures = [each for each in graphs if re.search("errors|overloaded|quorum|stopped", str(each["targets"]))]
+    assert {"red", "orange"} == {each["fieldConfig"]["defaults"]["color"].get("fixedColor") for each in failures}
+
+
 @pytest.mark.long
 def test_each_trouble_fires_its_alert_and_no_other(tmp_path: Path) -> None:
     """Each trouble fires exactly its own alert, and an ordinary hour fires none."""
@@ -230,6 +238,9 @@ def test_the_dashboard_shows_what_a_real_cluster_does(tmp_path: Path) -> None:
         for query, expected in (
             (panels["Hit ratio", ""], pytest.approx(0.75, abs=0.03)),
             (panels["Keys", ""], 2),
+            (f"sum({panels['Keys', '{{namespace}}']})", 2),
+            (panels["Shards", "shards"], 1),
+            (f"sum({panels['Leaders', '{{instance}}']})", 1),
             (panels["Quota used", "{{namespace}}, keys"], 0.5),
             ("sum(raftcache_batch_errors_total)", 1),
             ('sum(raftcache_rpc_handled_total{method="Pipeline"})', 1),

@@ -126,6 +126,12 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
             )
             documents += [json.loads(first.http(f"/api/v1/{path}")[1]) for path in paths]
         browser.wait_for("#namespaces", "default100%")
+        assert "keys 1" in browser.texts("#charts .legend")
+        stroke = browser.run(
+            "return getComputedStyle(document.querySelector('[aria-label=Throughput] path + path')).stroke"
+        )
+        red, green, _ = map(int, re.findall(r"\d+", stroke))
+        assert red > 2 * green, "errors are red"
         browser.click("nav [href='#cluster']")
         browser.wait_for("#summary", "Healthy")
         browser.wait_for("#jobs", HOSTILE)

@@ -210,6 +210,8 @@ class NodeLoad:
     hot_keys: list[tuple[int, bytes, float]] = field(default_factory=list)
     """`(namespace number, key, operations per second)` for the most used keys."""
     history: LoadHistory = field(default_factory=dict)
+    key_history: list[tuple[int, int, list[int | None]]] = field(default_factory=list)
+    """`(shard, its number of slots, its keys in each window)`. None means that no replica on this node served it then."""
     namespaces_last_minute: list[tuple[int, str, float]] = field(default_factory=list)
     errors: list[tuple[str, str, int]] = field(default_factory=list)
     """`(method, gRPC status, count)` for the requests that have failed in the last ten minutes."""

@@ -6,25 +6,27 @@ Rules of this file:
 - Windows of different nodes are matched by their age, because wall clocks may differ.
 - Each node subtracts its own counters, so a restart or a new leader causes no false peak.
 - Rates are summed over the nodes. Percentiles cannot be summed, so the cluster's is that of its slowest node.
+- Every replica records its shard's keys, so the loss of a node does not look like a loss of keys.
 """
 
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, zip_longest
 from typing import Generic, TypeVar
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.ids import ReplicaId
+from raftcache.ids import CATALOG_SHARD, ReplicaId
 from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
+from raftcache.node.status import disk_used_bytes
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
-from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.telemetry.metrics import Metrics
 
 WINDOW_SECONDS = 5
@@ -92,6 +94,8 @@ class LoadRecorder:
         self._requests_received: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
+        self._key_history: dict[tuple[int, int], list[int | None]] = {}
+        """The keys in each window, by a shard's id and number of slots."""
         self._latest = NodeLoad()
         node.env.rpc.serve(NODE_LOAD, self._report)
 
@@ -105,7 +109,13 @@ class LoadRecorder:
         if not windows:
             return
         _, hot = self._sampler.end_window()
-        point = {**self._rates(seconds), **self._latencies()}
+        engine = self._node.engine
+        point = {
+            **self._rates(seconds),
+            **self._latencies(),
+            "disk_used_bytes": disk_used_bytes(engine) if engine else 0,
+        }
+        self._record_keys(windows)
         for name, value in point.items():
             self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
         self._latest = NodeLoad(
@@ -117,6 +127,22 @@ class LoadRecorder:
             hot_keys=[(namespace, key, count / seconds) for (namespace, key), count in hot.items()],
         )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
+
+    def _record_keys(self, windows: int) -> None:
+        """Adds the keys of each open replica to the history, and forgets the shards that have left it."""
+        replicas = self._node.engine.replicas.values() if self._node.engine is not None else ()
+        now = {
+            (
+                int(each.shard),
+                sum(hi - lo for lo, hi in each.machine.ranges),
+            ): each.machine.namespaces.total_usage().keys
+            for each in replicas
+            if each.machine and each.is_open and each.shard != CATALOG_SHARD and not (each.stopped or each.is_replaying)
+        }
+        for shard in now.keys() | self._key_history.keys():
+            counts = ([now.get(shard)] * windows + self._key_history.pop(shard, []))[:WINDOWS_MAX]
+            if any(count is not None for count in counts):
+                self._key_history[shard] = counts
 
     def _rates(self, seconds: float) -> dict[str, float]:
         """Returns this node's rates per second, by name, over the `seconds` since the previous call."""
@@ -133,16 +159,12 @@ class LoadRecorder:
         return {f"{what}_per_second": round(count / seconds, 2) for what, count in counts.items()}
 
     def _resources(self) -> dict[str, float]:
-        """Returns this node's number of client connections, and its used and available memory and disk space."""
-        env, engine = self._node.env, self._node.engine
-        stored = 0
-        if engine is not None:
-            stored = engine.wal.log_bytes + sum(each.space.state_bytes for each in engine.replicas.values())
+        """Returns this node's number of client connections, its used and free memory, and its free disk space."""
+        env = self._node.env
         return {
             "connections": self._metrics.count_connections(),
             "memory_used_bytes": self._memory_used(),
             "memory_free_bytes": env.memory_free(),
-            "disk_used_bytes": stored,
             "disk_free_bytes": env.disk_free(),
         }
 
@@ -183,6 +205,7 @@ class LoadRecorder:
         return replace(
             self._latest,
             history={name: list(values) for name, values in self._history.items()},
+            key_history=[(*shard, counts) for shard, counts in self._key_history.items()],
             namespaces_last_minute=[(*counted, rate) for counted, rate in self._activity.rates().items()],
             errors=[(*kind, count) for kind, count in self._errors.increase().items()],
         )
@@ -243,7 +266,8 @@ async def fetch_cluster_load(node: Node) -> Document:
         "nodes": [
             {"node": str(node_id), **report.figures} for node_id, report in sorted(reports.items()) if report.figures
         ],
-        "history": merge_histories([report.history for report in reports.values()]),
+        "history": merge_histories([report.history for report in reports.values()])
+        | {"keys": total_keys(reports.values())},
     }
 
 
@@ -272,6 +296,23 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
         is_rate = name.endswith("_per_second")
         cluster[name] = [round(sum(values), 2) if is_rate else max(values, default=None) for values in known]
     return cluster
+
+
+def total_keys(reports: Iterable[NodeLoad]) -> list[float | None]:
+    """Returns the cluster's keys in each window, or None where the reported shards do not have each slot once."""
+    shards: dict[tuple[int, int], list[int | None]] = {}
+    for report in reports:
+        for shard, slots, counts in report.key_history:
+            known = shards.setdefault((shard, slots), counts)
+            if None in known or len(known) < len(counts):
+                shards[shard, slots] = [
+                    other if count is None else count for count, other in zip_longest(known, counts)
+                ]
+    totals: list[float | None] = []
+    for window in zip_longest(*shards.values()):
+        covered = sum(slots for (_, slots), count in zip(shards, window, strict=True) if count is not None)
+        totals.append(sum(filter(None, window)) if covered == SLOT_COUNT else None)
+    return totals
 
 
 def _busiest_first(rates: Mapping[_Counted, float]) -> list[tuple[_Counted, float]]:

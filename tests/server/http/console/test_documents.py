@@ -14,6 +14,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
 from raftcache.gateway.traffic import OperationCounter
+from raftcache.node.admin.model import NodeLoad
 from raftcache.node.node import Node
 from raftcache.server.http.console import cluster
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
@@ -22,6 +23,7 @@ from raftcache.server.http.console.load import (
     WindowedCounts,
     fetch_cluster_load,
     percentile_ms,
+    total_keys,
     with_key_names,
 )
 from raftcache.server.http.console.routes import CACHE_NS, CachedDocument
@@ -35,6 +37,7 @@ from raftcache.telemetry.metrics import Metrics
 from tests.framework.network.admin_port import fake_documents, node_pages, serving
 from tests.framework.network.raw_http2_node import until
 from tests.framework.nodes.cluster import InProcessCluster, administer
+from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, SplitCluster
 
 HERE, ELSEWHERE = "127.0.0.1", "192.0.2.9"
 
@@ -174,6 +177,27 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
     assert ([0, 0, 0], [0, 0, 20]) == (load["history"]["hits_per_second"], load["history"]["misses_per_second"])
     assert round(100 / 15, 3) == load["namespaces"][0]["misses_per_second"]
     assert ([0, 0, 22], [None, None, 3]) == (load["history"]["operations_per_second"], load["history"]["get_p50_ms"])
+
+
+@pytest.mark.slow
+def test_the_history_of_keys_survives_a_split_and_the_loss_of_the_leader() -> None:
+    """No key counts twice, and none goes missing with the node."""
+    nodes = SplitCluster()
+    recorders = [LoadRecorder(each.server, Metrics(), KeySampler(each.server, Random(1)), lambda: 0) for each in nodes]
+    for step in (partial(nodes.put, nodes[1], LOW_KEY), nodes.split, partial(nodes.put, nodes[1], HIGH_KEY)):
+        step()
+        nodes.tick(5 * NS_PER_SECOND // nodes.settings.raft.tick_ns)
+        for recorder in recorders:
+            recorder.end_window()
+    nodes[2].kill()
+    newest, *older = fetch(nodes, fetch_cluster_load)["history"]["keys"]
+    assert (2, {1}) == (newest, set(older))
+
+
+def test_a_window_without_all_shards_has_no_number_of_keys() -> None:
+    """Another replica fills the gaps of one that has restarted."""
+    restarted = NodeLoad(key_history=[(1, 8192, [5, None]), (2, 8192, [0, 1])])
+    assert [5, 5, None] == total_keys([restarted, NodeLoad(key_history=[(1, 8192, [5, 4, 3])])])
 
 
 def test_a_node_says_why_it_has_no_document() -> None:

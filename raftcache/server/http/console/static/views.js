@@ -25,7 +25,7 @@ const choice = (kind, value, attributes, ...children) =>
 
 export function verdict(cluster) {
   if (cluster.failure_tolerance < 0) return ["Quorum lost", "error"];
-  return cluster.healthy ? ["Healthy", "good"] : ["Needs attention", "warning"];
+  return cluster.healthy ? ["Healthy", "good"] : ["Unhealthy", "warning"];
 }
 
 const figures = (...all) =>
@@ -40,7 +40,8 @@ function summary(cluster, load, documents) {
   return figures(
     ["Cluster", state, `${up.length} of ${plural(cluster.nodes.length, "node")} up`, tone],
     ["Hit ratio", ratio(hitPercent(sum(load.namespaces, "hits_per_second"), sum(load.namespaces, "misses_per_second"))), "last minute"],
-    ["Operations per second", number(latest("operations_per_second")), `${number(latest("errors_per_second"))} errors per second`],
+    ["Operations per second", number(latest("operations_per_second")),
+      html("span", { class: latest("errors_per_second") ? "error" : "" }, `${number(latest("errors_per_second"))} errors per second`)],
     ["Latency, p99", duration(latest("request_p99_ms")), `p50 ${duration(latest("request_p50_ms"))}`],
     ["Keys", number(counted ? sum(stored, "keys") : null), counted ? bytes(sum(stored, "used_bytes")) : "a shard is silent"],
     ["Clients", number(load.nodes.length ? sum(load.nodes, "connections") : null), "open connections"]);
@@ -87,7 +88,7 @@ function clients({ clients: all, silent_nodes: silent }) {
 
 function failures({ errors }) {
   if (!errors.length) return empty("No request has failed.");
-  return table(["Request", "Status", "Count"], errors.map((each) => [methodName(each.method), small(each.code), number(each.count)]));
+  return table(["Request", "Status", "Count"], errors.map((each) => [methodName(each.method), html("small", { class: "error" }, each.code), number(each.count)]));
 }
 
 function slow({ slow_requests: all }, _, { cluster }) {
@@ -112,9 +113,11 @@ function findings(cluster) {
 function charts({ history, window_seconds: step }) {
   const hits = history.hits_per_second?.map((rate, age) => hitPercent(rate, history.misses_per_second[age]));
   return [
-    chart("Hit ratio", "All namespaces", ratio, step, { hits }),
-    chart("Throughput", "Of nodes that are up", number, step, { "operations/s": history.operations_per_second, "errors/s": history.errors_per_second }),
+    chart("Hit ratio", "All namespaces", ratio, step, { hits }, { least: 100 }),
+    chart("Throughput", "Of nodes that are up", number, step, { "operations/s": history.operations_per_second, "errors/s": history.errors_per_second }, { tones: ["series0", "failures"] }),
     chart("Latency", "Slowest node", duration, step, { p99: history.request_p99_ms, p50: history.request_p50_ms }),
+    chart("Keys", "All namespaces", number, step, { keys: history.keys }, { least: 2 }),
+    chart("Disk use", "Largest node, with its log", bytes, step, { used: history.disk_used_bytes }, { base: 1024 }),
     chart("Removed keys", "Per second", number, step, { evicted: history.evictions_per_second, expired: history.expirations_per_second }),
   ];
 }
@@ -128,12 +131,14 @@ function latencies({ history, window_seconds: step }) {
 }
 
 // `lines`: values by label, newest first, `step` seconds apart. A null is a gap.
-function chart(title, note, format, step, lines) {
-  const [left, right, top, bottom] = [44, 278, 8, 92];
+// The axis reaches `least` or more, and ends at a round multiple of a power of `base`. `tones` are the lines' classes.
+function chart(title, note, format, step, lines, { least = 1, base = 1000, tones = ["series0", "series1"] } = {}) {
+  const [left, right, top, bottom] = [52, 338, 8, 92];
   const series = Object.entries(lines).map(([label, values = []]) => ({ label, values }));
   const minutes = Math.max(1, Math.ceil(((series[0].values.length - 1) * step) / 60));
-  const highest = Math.max(1, ...series.flatMap((each) => each.values));
-  const ceiling = [1, 2, 4, 6, 10].map((each) => each * 10 ** Math.floor(Math.log10(highest))).find((each) => each >= highest);
+  const highest = Math.max(least, ...series.flatMap((each) => each.values));
+  const unit = base ** Math.floor(Math.log(highest) / Math.log(base));
+  const ceiling = unit * [1, 2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, base, 2 * base].find((each) => each * unit >= highest);
   const width = ((right - left) * step) / (60 * minutes);
   const x = (age) => right - age * width;
   const y = (value) => bottom - ((bottom - top) * value) / ceiling;
@@ -142,19 +147,19 @@ function chart(title, note, format, step, lines) {
   const reading = (each, age) => `${each.label} ${format(each.values[age])}`;
   return html("section", {},
     html("h2", {}, title, small(note)),
-    svg("svg", { viewBox: "0 0 280 108", role: "img", "aria-label": title },
+    svg("svg", { viewBox: "0 0 340 108", role: "img", "aria-label": title },
       [0, ceiling / 2, ceiling].map((value) => [
         svg("line", { x1: left, x2: right, y1: y(value), y2: y(value) }),
         svg("text", { x: left - 6, y: y(value) + 3, "text-anchor": "end" }, format(value)),
       ]),
       svg("text", { x: left, y: bottom + 13 }, `${minutes} min ago`),
       svg("text", { x: right, y: bottom + 13, "text-anchor": "end" }, "now"),
-      series.map((each, at) => svg("path", { class: `series${at}`, d: path(each.values) })),
+      series.map((each, at) => svg("path", { class: tones[at], d: path(each.values) })),
       series[0].values.map((_, age) =>
         svg("rect", { x: x(age) - width / 2, y: top, width, height: bottom - top },
           svg("title", {}, joined(`${age * step} s ago`, ...series.map((each) => reading(each, age))))))),
     html("p", { class: "legend" },
-      series.map((each, at) => html("span", {}, html("i", { class: `series${at}` }), reading(each, 0)))));
+      series.map((each, at) => html("span", {}, html("i", { class: tones[at] }), reading(each, 0)))));
 }
 
 function nodes(cluster, load) {
