@@ -4,6 +4,7 @@ The documents contain no syntax of Sphinx, so they read the same on GitHub. The 
 
 - `sources` collects the documents and the files that they link to, and derives the navigation from `docs/README.md`.
 - `conf` holds the settings of Sphinx.
+- `search_entries` and `search_ranking.js` decide what a search finds first.
 - `links` checks the links of the finished pages.
 - `__main__` runs these steps.
 """

@@ -8,7 +8,7 @@ _PACKAGE = Path(__file__).parents[2] / "raftcache"
 project = "raftcache"
 release = runpy.run_path(str(_PACKAGE / "version.py"))["VERSION"]
 root_doc = "README"
-extensions = ["myst_parser", "sphinx_copybutton"]
+extensions = ["myst_parser", "sphinx_copybutton", "docs.website.search_entries"]
 suppress_warnings = [
     "toc.not_included",  # Source files and examples are reached by links, and are not in the sidebar.
     "misc.highlighting_failure",  # A template or an excerpt need not be valid in its language.

@@ -4,7 +4,6 @@ The site holds everything that links lead to from `README.md`, each at its path 
 page `a/b.md`. Sphinx resolves a link to `a/b` to that page, so no link is rewritten.
 """
 
-import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -119,13 +118,19 @@ def _language(file: Path) -> str:
 def _add_navigation(pages: dict[Path, str]) -> None:
     """Appends the directives from which Sphinx builds the sidebar.
 
-    Each section of `docs/README.md` becomes a group. A listed README gets the unlisted pages of its folder as its children.
+    Each section of `docs/README.md` becomes a page, under which the theme folds the section's documents. Those of the
+    first section stay unfolded. A listed README gets the unlisted pages of its folder as its children.
     """
     groups = _sections(INDEX, pages)
     listed = {HOME, INDEX}.union(*groups.values())
-    pages[HOME] += _toctree({HOME: "Introduction", INDEX: "All documents"})
-    for heading, entries in groups.items():
-        pages[HOME] += _toctree(entries, heading)
+    top = {HOME: "Introduction"}
+    for position, (heading, entries) in enumerate(groups.items()):
+        if position == 0:
+            top |= entries
+        else:
+            group = INDEX.with_name("-".join(["section", *re.findall(r"\w+", heading.lower())]) + ".md")
+            table = pages[INDEX].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+            pages[group], top[group] = f"{NOT_SEARCHED}# {heading}\n{table}{_toctree(entries)}", heading
         for readme in (page for page in entries if page.name == "README.md"):
             children = {
                 page: title
@@ -134,6 +139,7 @@ def _add_navigation(pages: dict[Path, str]) -> None:
                 if page.parent == readme.parent and page not in listed
             }
             pages[readme] += _toctree(children)
+    pages[HOME] += _toctree(top | {INDEX: "All documents"})
 
 
 def _sections(index: Path, pages: dict[Path, str]) -> dict[str, dict[Path, str]]:
@@ -151,8 +157,7 @@ def _sections(index: Path, pages: dict[Path, str]) -> dict[str, dict[Path, str]]
     return sections
 
 
-def _toctree(entries: dict[Path, str], caption: str = "") -> str:
+def _toctree(entries: dict[Path, str]) -> str:
     """Returns the directive that puts pages, each with its title, into the sidebar."""
-    options = ":hidden:\n" + (f":caption: {json.dumps(caption)}\n" if caption else "")
     lines = "".join(f"{title} <{'self' if page == HOME else f'/{page}'}>\n" for page, title in entries.items())
-    return f"\n```{{toctree}}\n{options}\n{lines}```\n" if entries else ""
+    return f"\n```{{toctree}}\n:hidden:\n\n{lines}```\n" if entries else ""

@@ -109,7 +109,7 @@ def test_index_of_the_documents_is_complete() -> None:
 
 def test_every_document_is_in_the_sidebar_once() -> None:
     """A row in the table of an index is all that a new page needs."""
-    entries = re.findall(r" </(docs/\S+\.md)>$", "".join(collect_sources(TOP).pages.values()), re.MULTILINE)
+    entries = re.findall(r" </(docs/(?!section-)\S+\.md)>$", "".join(collect_sources(TOP).pages.values()), re.MULTILINE)
     assert sorted(str(path.relative_to(TOP)) for path in TOP.glob("docs/**/*.md")) == sorted(entries)
 
 

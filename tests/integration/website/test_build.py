@@ -39,7 +39,7 @@ def test_the_site_holds_what_is_linked_and_nothing_that_git_ignores(repository: 
     pages = {"README.md", "docs/README.md", "guide.md", "deploy.md", "deploy/run.sh.md"}
     assert pages == set(map(str, sources.pages))
     assert {"deploy/run.sh", "logo.svg"} == set(map(str, sources.assets))
-    assert ':caption: "Using"\n\nGuide </guide.md>\n' in sources.pages[HOME]
+    assert "\nGuide </guide.md>\n" in sources.pages[HOME]
 
 
 @pytest.mark.parametrize(
