@@ -17,7 +17,8 @@ set, only replaces the default of `node.data_dir`, and `OTEL_TRACES_EXPORTER` th
 import difflib
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import MISSING, Field, asdict, dataclass, fields
 from pathlib import Path
 from typing import assert_never
@@ -80,9 +81,11 @@ def load(
 
     `flags` maps `section.key` to a value or its text. `environ` is usually `os.environ`.
 
-    Raises: `ConfigError` for the first problem. Its `metadata["path"]` names the setting.
+    Raises: `ConfigError` for the first problem. Its `metadata["path"]` names the setting, and its `metadata["others"]`
+    has one line for each further problem.
     """
     found: dict[tuple[str, str], RawSetting] = {}
+    problems: list[ConfigError] = []
     # Later sources win.
     if state_directory := (environ or {}).get("STATE_DIRECTORY", "").partition(":")[0]:
         found["node", "data_dir"] = RawSetting(state_directory, "environment variable STATE_DIRECTORY")
@@ -90,14 +93,18 @@ def load(
     if (exporter := (environ or {}).get("OTEL_TRACES_EXPORTER")) in ("otlp", "console"):
         found["telemetry", "tracing"] = RawSetting(exporter, "environment variable OTEL_TRACES_EXPORTER")
     if path is not None:
-        found.update(_from_file(path))
-    found.update(_from_environment(environ or {}))
-    found.update(_from_flags(flags or {}))
+        found.update(_from_file(path, problems))
+    found.update(_from_environment(environ or {}, problems))
+    found.update(_from_flags(flags or {}, problems))
 
     values: dict[str, dict[str, Value]] = {}
     for (section, key), item in found.items():
         setting = setting_of(_field(section, key))
-        values.setdefault(section, {})[key] = _parse_value(f"{section}.{key}", setting, item)
+        with _collect(problems):
+            values.setdefault(section, {})[key] = _parse_value(f"{section}.{key}", setting, item)
+    if problems:
+        problems[0].metadata["others"] = "\n".join(other.message for other in problems[1:])
+        raise problems[0]
     config = Config(
         **{section.name: section_type(section)(**values.get(section.name, {})) for section in fields(Config)}
     )
@@ -165,11 +172,17 @@ def _field(section: str, key: str) -> "Field[object]":
 # --- The sources --------------------------------------------------------------------------------------------------
 
 
-def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings in a TOML file, by `(section, key)`.
+@contextmanager
+def _collect(problems: list[ConfigError]) -> Iterator[None]:
+    """Appends a `ConfigError` of the block to `problems` instead of raising it."""
+    try:
+        yield
+    except ConfigError as error:
+        problems.append(error)
 
-    Raises: `ConfigError` for an unreadable file or an unknown name.
-    """
+
+def _from_file(path: Path, problems: list[ConfigError]) -> dict[tuple[str, str], RawSetting]:
+    """Returns the known settings in a TOML file, by `(section, key)`. Raises: `ConfigError` if it is unreadable."""
     try:
         with path.open("rb") as file:
             document = tomllib.load(file)
@@ -182,38 +195,39 @@ def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
 
     found = {}
     for section, table in document.items():
-        _require_section(section, where=str(path))
-        if not isinstance(table, dict):
-            raise _error(section, str(path), f"{table!r} is not a section; write [{section}] on a line of its own")
-        for key, raw in table.items():
-            _require_key(section, key, where=str(path))
-            found[section, key] = RawSetting(raw, str(path))
+        with _collect(problems):
+            _require_section(section, where=str(path))
+            if not isinstance(table, dict):
+                raise _error(section, str(path), f"{table!r} is not a section; write [{section}] on a line of its own")
+            for key, raw in table.items():
+                with _collect(problems):
+                    _require_key(section, key, where=str(path))
+                    found[section, key] = RawSetting(raw, str(path))
     return found
 
 
-def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings in the environment, by `(section, key)`. Raises: `ConfigError` for an unknown name."""
+def _from_environment(environ: Mapping[str, str], problems: list[ConfigError]) -> dict[tuple[str, str], RawSetting]:
+    """Returns the known settings in the environment, by `(section, key)`."""
     found = {}
     for name, raw in sorted(environ.items()):
         if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
             continue
         section, _, key = name.removeprefix(ENVIRONMENT_PREFIX).lower().partition("__")
         where = f"environment variable {name}"
-        _require_section(section, where=where)
-        _require_key(section, key, where=where)
-        found[section, key] = RawSetting(raw, where)
+        with _collect(problems):
+            _require_key(section, key, where=where)
+            found[section, key] = RawSetting(raw, where)
     return found
 
 
-def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting]:
-    """Returns the settings on the command line, by `(section, key)`. Raises: `ConfigError` for an unknown name."""
+def _from_flags(flags: Mapping[str, object], problems: list[ConfigError]) -> dict[tuple[str, str], RawSetting]:
+    """Returns the known settings on the command line, by `(section, key)`."""
     found = {}
     for path, raw in flags.items():
         section, _, key = path.partition(".")
-        where = "command line"
-        _require_section(section, where=where)
-        _require_key(section, key, where=where)
-        found[section, key] = RawSetting(raw, where)
+        with _collect(problems):
+            _require_key(section, key, where="command line")
+            found[section, key] = RawSetting(raw, "command line")
     return found
 
 
@@ -237,6 +251,7 @@ def _require_section(section: str, *, where: str) -> None:
 
 def _require_key(section: str, key: str, *, where: str) -> None:
     """Raises a `ConfigError` with a suggestion if there is no such setting. `where` describes the source."""
+    _require_section(section, where=where)
     if key in section_fields(section):
         return
     path = f"{section}.{key}"

@@ -192,3 +192,13 @@ def test_a_setting_of_an_older_release_points_to_the_changelog(tmp_path: Path, t
     path.write_text(text)
     with pytest.raises(ConfigError, match="help changelog` lists"):
         load(path=path)
+
+
+def test_every_wrong_setting_is_named(write: Write) -> None:
+    """Whoever moves a file to another release learns of all its obsolete settings at once, from every source."""
+    path = write('[tls]\npeer_ca = "a"\nclient_ca = "b"\n[gone]\na = 1\nb = 2\n[raft]\ntick_ms = "often"\n')
+    with pytest.raises(ConfigError) as refusal:
+        load(path=path, environ={"RAFTCACHE_REDIS__KEYSPACE_EVENTS": "1"}, flags={"log.colour": "red"})
+    lines = [refusal.value.message, *refusal.value.metadata["others"].splitlines()]
+    expected = ["tls.peer_ca", "tls.client_ca", "gone", "redis.keyspace_events", "log.colour", "raft.tick_ms"]
+    assert expected == [line.split()[0] for line in lines]

@@ -60,9 +60,10 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
         check_certificates(settings)
         check_auth(settings)
     except ConfigError as error:
+        others = error.metadata.get("others", "").splitlines()
         if output == JSON:
-            write_json("config-check", {"ok": False, "problem": error.message})
-        lines = [f"also {other}" for other in error.metadata.get("others", "").splitlines()]
+            write_json("config-check", {"ok": False, "problem": error.message, "problems": [error.message, *others]})
+        lines = [f"also {other}" for other in others]
         hint = "\n".join([*lines, "`raftcache config sample` explains every setting"])
         raise CliError(error.message, code=ExitCode.FAILURE, hint=hint) from None
     if output == JSON:

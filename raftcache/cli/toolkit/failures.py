@@ -80,7 +80,8 @@ def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliEr
     hint = (
         _UNKNOWN_OUTCOME_HINT if code is ExitCode.UNKNOWN else _lookup_by_class(HINTS, error, "") or _limit_hint(error)
     )
-    return CliError(error.message, code=code, hint=hint)
+    others = "".join(f"also {other}\n" for other in error.metadata.get("others", "").splitlines())
+    return CliError(error.message, code=code, hint=others + hint)
 
 
 @contextmanager
