@@ -2,8 +2,8 @@
 
 Rules of this file:
 - Standard output gets one line of JSON when the node listens. The log goes to standard error.
-- Invalid settings exit with `USAGE`, and later errors with `FAILURE`, so that a service manager knows when a restart is
-  useless.
+- Invalid settings and the data of another release exit with `USAGE`, and other errors with `FAILURE`, so that a service
+  manager knows when a restart is useless.
 - The server is imported only when the command runs, and no other command with it, because a restart must be fast.
 """
 
@@ -90,7 +90,7 @@ def serve(
     """
     _prepare_process()
     from raftcache.config.load import load, parse_assignment
-    from raftcache.errors import IdentityMismatch, RaftCacheError
+    from raftcache.errors import IdentityMismatch, RaftCacheError, UnsupportedVersion
 
     given: dict[str, object] = {FLAGS[name]: value for name, value in flags.items() if value is not None}
     if insecure:
@@ -117,8 +117,8 @@ def serve(
     try:
         run()
     except RaftCacheError as error:
-        # A restart does not help if the data directory is a stale copy, or belongs to another cluster.
-        code = ExitCode.USAGE if isinstance(error, IdentityMismatch) else ExitCode.FAILURE
+        # A restart does not help if the data directory is a stale copy, or belongs to another cluster or release.
+        code = ExitCode.USAGE if isinstance(error, IdentityMismatch | UnsupportedVersion) else ExitCode.FAILURE
         raise CliError(error.message, code=code) from error
 
 
@@ -159,8 +159,10 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
     """Keeps one child process running for each node of the host. Raises: `CliError` if nodes have failed."""
     import asyncio
 
+    from raftcache.server.offline.start_checks import check_data_formats
     from raftcache.server.supervisor import Supervisor
 
+    check_data_formats(host.node.data_dir)
     gc.enable()
     # -P: the working directory must not decide which code runs.
     command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--node-number"]

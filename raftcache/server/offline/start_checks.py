@@ -6,11 +6,12 @@ from contextlib import suppress
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import Config
-from raftcache.errors import ConfigError, RaftCacheError
+from raftcache.errors import ConfigError, Corruption, RaftCacheError
 from raftcache.server.node_files import read_metadata
 from raftcache.server.system.node_secrets import read_bootstrap_token
 from raftcache.server.system.process_count import joined_nodes, node_directories
 from raftcache.storage.boot_ids import read_boot_history
+from raftcache.storage.data_directory import read_identity
 from raftcache.storage.fs.disk import OsDisk
 
 
@@ -34,6 +35,13 @@ def check_auth_settings(config: Config) -> None:
             "the settings (see `raftcache help ports`)",
             metadata={"path": "auth.required"},
         )
+
+
+def check_data_formats(data_dir: str) -> None:
+    """Raises `UnsupportedVersion` if this release cannot read the data directory of one of the host's nodes."""
+    for path in node_directories(data_dir).values():
+        with suppress(OSError, Corruption):  # The node itself deals with an empty or damaged directory.
+            read_identity(OsDisk(), path)
 
 
 def _newest_metadata(data_dir: str) -> ClusterMetadata | None:

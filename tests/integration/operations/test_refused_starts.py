@@ -17,6 +17,7 @@ from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.feature_level import NEWEST
+from raftcache.storage.fs.mirrored import seal, unseal
 from tests.framework.processes.cluster import Node, running, wait_until
 from tests.framework.processes.ports import free_ports
 
@@ -64,14 +65,13 @@ def _foreign(node: Node, neighbour: Node, old: Path) -> None:
     (node.data / "thesis.odt").write_text("somebody's work")
 
 
-def _newer(node: Node, neighbour: Node, old: Path) -> None:
-    shutil.copytree(old, node.data)
-    path = node.data / "identity.json"
-    facts = json.loads(path.read_text())
-    del facts["crc32c"]
-    facts["feature_level"] = 99
-    facts["crc32c"] = crc32c(json.dumps(facts, sort_keys=True).encode())
-    path.write_text(json.dumps(facts))
+def _of_another_release(*arguments: str, **fields: int) -> Callable[[Node, Node, Path], None]:
+    def prepare(node: Node, neighbour: Node, old: Path) -> None:
+        node.arguments += arguments
+        for path in shutil.copytree(old, node.data).glob("identity.json*"):
+            path.write_bytes(seal(unseal(path.read_bytes(), dict) | fields))
+
+    return prepare
 
 
 def _log_of_another(node: Node, neighbour: Node, old: Path) -> None:
@@ -88,8 +88,14 @@ def _log_of_another(node: Node, neighbour: Node, old: Path) -> None:
 
 CASES = {
     "unknown setting in the file": Case(
-        _config_file("[limits]\nvalue_byte_max = 5\n"),
-        ("limits.value_byte_max", "raftcache.toml", "there is no such setting", "did you mean value_bytes_max?"),
+        _config_file("[limits]\nvalue_byte_max = 5\ngone = 1\n"),
+        (
+            "limits.value_byte_max",
+            "raftcache.toml",
+            "there is no such setting",
+            "did you mean value_bytes_max?",
+            "also limits.gone",
+        ),
         status=2,
     ),
     "unknown setting on the command line": Case(
@@ -106,7 +112,13 @@ CASES = {
         _settings(node__data_dir="{neighbour.data}"), ("in use by the process with id {neighbour.process.pid}",)
     ),
     "directory of a newer release": Case(
-        _newer, ("feature level 99", f"up to {NEWEST}", "start the newer release again")
+        _of_another_release(feature_level=99),
+        ("feature level 99", f"up to {NEWEST}", "start the newer release again"),
+        status=2,
+    ),
+    "directory of an older release": Case(_of_another_release(format_version=3), ("backup save",), status=2),
+    "directory of an older release, with several nodes": Case(
+        _of_another_release("--processes", "2", format_version=3), ("backup save",), status=2
     ),
     "log of another node": Case(_log_of_another, ("log", "node"), status=2),
     "client port in use": Case(
