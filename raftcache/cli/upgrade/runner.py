@@ -69,7 +69,22 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
         raise CliError(
             f"{release!r} is not a release number", code=ExitCode.USAGE, hint=f"name one as in --to {VERSION}"
         )
-    oldest = FIRST_RELEASES.get(cluster.feature_level, VERSION)
+    oldest = FIRST_RELEASES.get(max(cluster.feature_level, BASE))
+    if oldest is None:
+        # Only a newer command knows which releases can start at that level.
+        oldest = min((node.version for node in cluster.nodes if node.version), key=_release_order)
+        if is_older(release, than=oldest):
+            raise CliError(
+                f"the cluster has feature level {cluster.feature_level}, which release {VERSION} does not know",
+                code=ExitCode.PRECONDITION,
+                hint=f"to go back, use the `raftcache` command of release {oldest}",
+            )
+    if is_older(release, than=FIRST_RELEASES[BASE]):
+        raise CliError(
+            f"release {release} cannot read the data directories of {FIRST_RELEASES[BASE]} or later",
+            code=ExitCode.PRECONDITION,
+            hint=f"choose {oldest} or newer, or restore a backup of {release} into a new cluster of that release",
+        )
     if is_older(release, than=oldest):
         raise CliError(
             f"release {release} cannot start at feature level {cluster.feature_level}, and the level never falls",

@@ -14,6 +14,7 @@ from raftcache.errors import PreconditionFailed
 from raftcache.version import VERSION
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
+from tests.framework.processes.releases import NEXT, NEXT_LEVEL
 
 
 @pytest.fixture(autouse=True)
@@ -147,6 +148,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     [
         (["--to", "latest"], ExitCode.USAGE, "is not a release number"),
         (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.5.0 or newer"),
+        (["--to", "0.4.0"], ExitCode.PRECONDITION, "0.4.0 cannot read the data directories"),
         (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
         (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` ended with status 1"),
     ],
@@ -171,6 +173,18 @@ def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: F
     assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
     assert "n2 runs 0.4.0" in result.stderr
     assert "raftcache backup save" in result.stderr
+
+
+def test_older_command_does_not_go_back_below_a_level_that_it_does_not_know(run: Run, admin: FakeAdmin) -> None:
+    """It would have a node stopped that cannot start again with this release."""
+    cluster = small_cluster()
+    cluster.feature_level = NEXT_LEVEL
+    for node in cluster.nodes:
+        node.version = NEXT
+    admin.clusters = [cluster]
+    result = run("cluster", "upgrade", "--to", VERSION, "--run", "false {host}", "--endpoint", admin.address)
+    assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
+    assert f"the `raftcache` command of release {NEXT}" in result.stderr
 
 
 def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.MonkeyPatch) -> None:
