@@ -30,7 +30,7 @@ from raftcache.catalog.libraries import Library
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_groups, shards_to_cover, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
-from raftcache.catalog.settings import DEFAULTS, ClusterSettings, non_default_values, with_changed_setting
+from raftcache.catalog.settings import DEFAULTS, SETTINGS, ClusterSettings, non_default_values, with_changed_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
@@ -447,9 +447,11 @@ def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[N
 def with_setting(metadata: ClusterMetadata, name: str, value: str) -> ClusterMetadata:
     """Returns the metadata with one cluster setting changed. `name` and `value` are as operators write them.
 
-    Raises: `InvalidRequest` for an unknown setting or an invalid value.
+    Raises: `InvalidRequest` for an unknown setting or an invalid value; `PreconditionFailed` if it is too new.
     """
     settings = with_changed_setting(metadata.settings, name=name, value=value)
+    if (level := SETTINGS[name].feature_level) > metadata.feature_level:
+        raise PreconditionFailed(f"{name} needs feature level {level}: run `raftcache cluster upgrade` first")
     return metadata if settings == metadata.settings else replace(metadata, settings=settings)
 
 

@@ -72,6 +72,8 @@ def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
     """Returns `old` with a patch applied, whose two parts `lost` and `part` come from `_difference`."""
     values: dict[str, Any] = {}
     for name, keys in lost.items():
+        if not hasattr(part, name):
+            continue  # A later release has added the field. Decoding a whole document ignores it too.
         written = getattr(part, name)
         if isinstance(written, dict):
             values[name] = _merge(getattr(old, name), written, keys)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftcache.config.quantities import GIB, MIB, TIB, format_duration, format_size, parse_duration, parse_size
 from raftcache.errors import InvalidRequest
+from raftcache.feature_level import BASE
 
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
@@ -37,6 +38,8 @@ class _SettingFormat:
     maximum: int
     description: str
     """The explanation of the setting for operators. It is empty for an internal setting."""
+    feature_level: int
+    """The level from which on the setting may be changed. An older node would drop it from the cluster metadata."""
 
     @property
     def allowed(self) -> str:
@@ -87,10 +90,10 @@ def event_flags_of(bits: int) -> str:
 
 
 def _declare(
-    name: str, unit: str = "switch", minimum: int = 0, maximum: int = 1, *, description: str = ""
+    name: str, unit: str = "switch", minimum: int = 0, maximum: int = 1, *, description: str = "", level: int = BASE
 ) -> dict[str, Any]:
     """Returns the dataclass field metadata that declares a cluster setting, which operators call `name`."""
-    return {"name": name, "format": (unit, minimum, maximum, description)}
+    return {"name": name, "format": (unit, minimum, maximum, description, level)}
 
 
 @dataclass(slots=True, frozen=True)

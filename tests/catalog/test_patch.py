@@ -194,3 +194,11 @@ def test_patches_from_before_a_whole_document_are_not_passed_on() -> None:
     assert changes is not None
     asking.apply_changes(changes)
     assert last == nodes[5].engine.metadata
+
+
+def test_a_field_of_a_later_release_is_ignored_in_a_patch() -> None:
+    """The catalog keeps the patch, so a node that failed on it would fail again at each start."""
+    old = ClusterMetadata(ClusterId(1), 1)
+    new = replace(old, epoch=2, next_shard=9)
+    patch = b'{"later":[],"auth":{"later":[]},' + patch_between(old, new)[1:-1] + b',"later":1}'
+    assert new == apply_patch(old, patch, 2)

@@ -3,11 +3,13 @@
 The newer release is made up: it is this tree with one more feature level.
 """
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_feature_level
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_feature_level, with_setting
+from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
@@ -92,7 +94,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """The feature level is not raised if a node cannot record it, because of a full disk or an older release."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
-    with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\)"):
+    with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\).*may already refuse"):
         raise_level(nodes)
     nodes.hold_calls = lambda call: False
     assert {BASE} == {node.engine.feature_level for node in nodes}
@@ -117,6 +119,15 @@ def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch:
     raise_level(nodes)
     nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert isinstance(nodes.ask(nodes[1], NewPut(b"k", b"v")).result, WriteResult)
+
+
+def test_new_cluster_setting_waits_for_its_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An older node would ignore the setting, and drop it when it next writes the metadata."""
+    monkeypatch.setitem(SETTINGS, "heal", replace(SETTINGS["heal"], feature_level=NEXT_LEVEL))
+    metadata = ClusterMetadata(ClusterId(1), 1)
+    with pytest.raises(PreconditionFailed, match="raftcache cluster upgrade"):
+        with_setting(metadata, "heal", "off")
+    assert not with_setting(replace(metadata, feature_level=NEXT_LEVEL), "heal", "off").settings.heal
 
 
 def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster) -> None:

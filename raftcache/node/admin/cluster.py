@@ -247,7 +247,8 @@ class ClusterAdmin:
                 await self._peers.call_with_retry(node.node, REQUIRE_FEATURE_LEVEL, NEWEST)
             except RaftCacheError as refusal:
                 raise Unavailable(
-                    f"the feature level stays {present}, because of node {node.name} ({node.node}): {refusal.message}"
+                    f"the feature level stays {present}, because of node {node.name} ({node.node}): {refusal.message}. "
+                    "Try again, and do not go back: nodes may already refuse the older release"
                 ) from refusal
         promised = {node.node for node in info.nodes}
         await self._peers.update_metadata(lambda metadata: with_feature_level(metadata, NEWEST, promised=promised))

@@ -55,7 +55,10 @@ class DiagnosticsService:
             known = figures | {"node": node, "connections": int(figures["connections"] or 0)}
             response.nodes.add(**{name: known[name] for name in admin_pb2.NodeRates.DESCRIPTOR.fields_by_name})
         for name, rates in load.namespaces.items():
-            response.namespaces.add(name=name, **{f"{what}_per_second": rate for what, rate in rates.items()})
+            message = response.namespaces.add(name=name)
+            for what, rate in rates.items():
+                if hasattr(message, f"{what}_per_second"):  # A node of a later release may count more.
+                    setattr(message, f"{what}_per_second", rate)
         return response
 
 
