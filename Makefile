@@ -118,12 +118,13 @@ proto-drift: setup ## Check that the generated code is up to date.
 	PYTHON=$(BIN)/python proto/generate.sh --check
 	$(BIN)/python proto/client_methods.py --check
 
-# The baseline is a file and not a tag, so that a shallow clone and a source archive can be checked.
-proto-breaking: setup ## Check that the protocol does not break clients of the last release.
-	$(BIN)/buf breaking proto --against proto/baseline.binpb
+# The baselines are files and not tags, so that a shallow clone and a source archive can be checked.
+proto-breaking: setup ## Check that the protocol does not break clients of a release.
+	for baseline in tests/compatibility/releases/*/protocol.binpb; do $(BIN)/buf breaking proto --against $$baseline; done
 
-proto-baseline: setup ## Record the protocol as the baseline of that check.
-	$(BIN)/buf build proto --exclude-source-info --exclude-imports --output proto/baseline.binpb
+# make baselines FORCE=1    also replaces those of a version that counts as released
+baselines: setup ## Record the formats and interfaces of this version, for later ones to keep.
+	$(BIN)/python -m tests.compatibility $(if $(filter-out 0,$(FORCE)),--force)
 
 docs: setup ## Generate the reference pages and figures in docs/.
 	$(BIN)/python docs/generate.py
@@ -147,7 +148,7 @@ redis: ## Install the Redis 7.4 with which the tests compare replies, in build/r
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
-CHECKS := test-long oldest newest test-release wheels redis-suites redis-sizes redis-failover zoo sim fuzz jepsen languages flips power-cuts test-deploy
+CHECKS := test-long test-upgrade oldest newest test-release wheels redis-suites redis-sizes redis-failover zoo sim fuzz jepsen languages flips power-cuts test-deploy
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
 OPTIONS_languages = NATIVE=1
@@ -169,7 +170,11 @@ test-interpreted: setup ## Run the slow tests that replace compiled code, at a l
 
 test-long: setup redis $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
-	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py --ignore=tests/compatibility/test_rolling_upgrade.py $(PYTEST_ARGS)
+
+# make test-upgrade FROM=v0.5.0       starts from that commit; the default is the previous release. Both sides run interpreted, in .venv
+test-upgrade: setup ## Upgrade real nodes under load from a commit to the working tree, and back.
+	UPGRADE_FROM=$(FROM) $(BIN)/python -m pytest -q -s tests/compatibility/test_rolling_upgrade.py $(PYTEST_ARGS)
 
 # make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
 # Each command in these tests has a time limit of its own.

@@ -1,5 +1,5 @@
 # Style and compatibility rules of the public interface. `proto/generate.sh --check` runs the linter where buf is installed.
-# `make proto-breaking` compares the protocol with baseline.binpb, the compiled protocol of the last release.
+# `make proto-breaking` compares the protocol with that of each release in tests/compatibility/releases.
 version: v2
 lint:
   use:

@@ -6,14 +6,16 @@ or to another node) until the cluster has the level that allows it:
 
     if engine.feature_level >= MY_FEATURE: ...
 
-There is one level so far, and the tests make up a second. Until release 1.0.0 a format may also change without a new
-level. Such a change raises `DATA_FORMAT` or the version of the peer protocol, and the data moves by backup and restore.
+There is one level so far, and the tests make up a second. `docs/operating/compatibility.md` has the policy, and
+`tests/compatibility` checks it.
 
 Rules:
 - The level is stored in the cluster metadata. A new cluster begins with the level that all of its first nodes know. An
   operator raises it with `raftcache cluster upgrade` when all nodes run the new release. It never falls.
 - Code that proposes, sends or stores something new checks the level first. Code that applies, receives or reads never
   does: an entry describes itself, so replicas agree even if one has not heard of the new level yet.
+- An older node ignores a new field of the cluster metadata, and drops it when it writes. So such a field keeps its
+  default until the level is raised.
 - A release adds one level at most, and each of its features gets a constant here.
 
 No node is left behind:
@@ -34,5 +36,5 @@ up a next level.
 """
 FIRST_RELEASES: Final = {1: "0.5.0"}
 """The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes older than
-`FIRST_RELEASES[BASE]`, so a release that changes a format sets that entry to its own version.
+`FIRST_RELEASES[BASE]`, so a release that no longer works beside its older predecessors raises that entry.
 """

@@ -10,6 +10,7 @@ Rules for a format:
 - Every number declares its range. Only decoding checks it, so whoever builds a value must keep to it.
 - `__post_init__` checks what types cannot say, and raises `ValueError`. It runs when a value is built or decoded.
 - A stored format is a `VersionedFormat`. Messages need no version, because the handshake compares the peer protocol.
+- A released format changes only with a feature level. `tests/compatibility` knows a format by its `what`.
 - If replicas hash or compare the bytes, a test checks them, so that another msgspec release cannot make replicas differ.
 
 Caveats: msgspec reads annotations at run time, and mypyc erases them. So the types must not be defined in compiled

@@ -20,7 +20,7 @@ jobs:
       matrix:
         checks:
           - test-long redis-suites redis-failover
-          - redis-sizes
+          - redis-sizes test-upgrade
           - oldest newest test-release wheels
           - zoo sim fuzz
           - jepsen languages flips power-cuts
@@ -31,6 +31,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          fetch-depth: 0 # `make test-upgrade` starts from an earlier commit.
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
           # The last one is the default, and `make wheels` finds the others.

@@ -38,14 +38,13 @@ jobs:
         run: |
           version=$(.venv/bin/hatchling version)
           echo "version=$version" >>"$GITHUB_OUTPUT"
-      - name: Check that the tag and the protocol's baseline belong to this version
+      - name: Check that the tag and the baselines belong to this version
         if: github.ref_type == 'tag'
         env:
           VERSION: ${{ steps.version.outputs.version }}
         run: |
           diff <(echo "v$VERSION") <(echo "$GITHUB_REF_NAME")
-          make proto-baseline
-          git diff --exit-code proto/baseline.binpb
+          .venv/bin/python -m pytest tests/compatibility -m "not long"
       - name: Test the pure wheel, and that every dependency has wheels
         run: .venv/bin/python -m pytest tests/deploy/test_release.py -k "not test_compiled_wheel"
       - name: Add the chart and the locked dependencies

@@ -73,10 +73,11 @@ ADMIN_TOKEN = "admin.token"
 LOG = "log"
 REPLICAS = "replicas"
 
-DATA_FORMAT = 16
-"""The format of a data directory as a whole. Raise it with every change that makes existing files unreadable.
+DATA_FORMAT = 17
+"""The format of a data directory as a whole. It tells the directories of 0.4 and earlier apart, which are refused.
 
-Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore.
+It stays as release 0.5.0 has it: each start writes it, so a higher one would prevent a rollback. A new format waits for a
+feature level instead.
 """
 
 PID_BYTES_MAX = 32

@@ -36,9 +36,11 @@ from raftcache.feature_level import BASE
 from raftcache.formats import U16, U32, U64, Format, JsonFormat, Unsigned
 from raftcache.ids import ClusterId, NodeId
 
-PROTOCOL_VERSION_MIN = 18
-PROTOCOL_VERSION_MAX = 18
-"""The range of versions of the peer protocol that this release speaks. Nodes whose ranges do not overlap refuse each other."""
+PROTOCOL_VERSION_MIN = 19
+PROTOCOL_VERSION_MAX = 19
+"""The range of versions of the peer protocol that this release speaks. Nodes whose ranges do not overlap refuse each other.
+The range must include a version of the previous release.
+"""
 
 NO_CLUSTER = ClusterId(0)
 ANY_NODE = NodeId(0)

@@ -11,6 +11,7 @@ from tests.framework.sources import TOP
 def check_changed_protocol(folder: Path, replacements: dict[str, str]) -> subprocess.CompletedProcess[str]:
     """Copies the protocol into `folder`, replaces texts in the copy, and runs `make proto-breaking` there, without git."""
     shutil.copy(TOP / "Makefile", folder)
+    shutil.copytree(TOP / "tests/compatibility/releases", folder / "tests/compatibility/releases")
     for path in shutil.copytree(TOP / "proto", folder / "proto").rglob("*.proto"):
         text = path.read_text()
         for old, new in replacements.items():

@@ -106,8 +106,8 @@ SHARED_CLASS_NAMES: Mapping[str, str] = {
 TEST_FOLDERS_OF_THEIR_OWN = ("benchmarks", "clients", "costs", "deploy", "integration", "project")
 """The folders of tests that test no single package of `raftcache`."""
 
-TEST_SUPPORT = ("framework", "fuzz", "redis_suites", "simulation")
-"""The folders in `tests` that may hold other modules than tests: the framework, and three programs."""
+TEST_SUPPORT = ("compatibility", "framework", "fuzz", "redis_suites", "simulation")
+"""The folders in `tests` that may hold other modules than tests: the framework, and four programs."""
 
 INTRODUCED = ("raftcache", "benchmarks", "jepsen-style/faults", "tests/framework", "tests/simulation")
 """The trees in which every package's docstring introduces its modules."""

@@ -3,7 +3,7 @@
 An *outcome* is either a result or an error. An error carries its reason and metadata. A reason that this release does
 not know is decoded as `OutcomeUnknown`, unless the sender marked it as definite.
 
-Replicas count and hash cached replies. So a change of a result's fields needs a new `SESSION_VERSION`, and a test
+Replicas count and hash cached replies. So a change of a result's fields needs a new feature level, and a test
 checks the bytes.
 """
 

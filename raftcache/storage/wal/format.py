@@ -15,7 +15,8 @@ Rules of this file:
 - Each record of entries names the term of the entry before it, and a `LogEndsRecord` repeats where all logs end. Both
   let `salvage.py` use what lies behind a damaged batch.
 
-Any change needs a new `FORMAT_VERSION`. The positions of magic, version and CRC in the segment header never change.
+Any change needs a new `FORMAT_VERSION` and a feature level. The positions of magic, version and CRC in the segment
+header never change.
 """
 
 import struct

@@ -83,9 +83,9 @@ class BackgroundClient:
 class PutClient(BackgroundClient):
     """Puts keys from several threads through one `raftcache.Client` with all endpoints and default settings."""
 
-    def __init__(self, cluster: Cluster, *, threads: int = 2) -> None:
+    def __init__(self, cluster: Cluster, *, threads: int = 2, timeout: float | None = None) -> None:
         super().__init__(threads, "put")
-        self._client = raftcache.Client(cluster.endpoints)
+        self._client = raftcache.Client(cluster.endpoints, timeout=timeout)
 
     def turn(self, thread: int, number: int) -> None:
         key, value = b"client%d/%d" % (thread, number), b"%d" % number

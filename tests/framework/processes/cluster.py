@@ -293,14 +293,15 @@ class Cluster:
         """Waits until the first running node sees a leader in every shard."""
         self._wait_shards(lambda shard: bool(shard.leader), "a leader in every shard", seconds)
 
-    def wait_preferred_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:
-        """Waits until every shard is led by its preferred replica. No leader is transferred after that.
+    def wait_preferred_leaders(self, *, node: int = 0, seconds: float = LEADER_SECONDS) -> None:
+        """Waits until every shard is led by its preferred replica, after which no leader is transferred, or else by the
+        node with the id `node`.
 
         It asks for the transfers, because the nodes begin them only after 15 s or more.
         """
 
         def is_preferred(shard: admin_pb2.Shard) -> bool:
-            preferred = shard.replicas[0].node
+            preferred = node or shard.replicas[0].node
             if shard.leader_node != preferred:
                 request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=preferred)
                 with suppress(grpc.RpcError):

@@ -1,6 +1,6 @@
 """Replicas hash and compare these records, so their bytes must not depend on the release of msgspec.
 
-If a change of raftcache makes a test here fail, raise the record's version and `DATA_FORMAT`.
+A change of raftcache that makes a test here fail needs a feature level.
 """
 
 import pytest

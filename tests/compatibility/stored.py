@@ -1,0 +1,191 @@
+"""Records and opens the fixtures of a release: the data directory of a killed node, and backups of it.
+
+The checkpoints hold the sample data `early`, and the log after them holds `late`. The log is complete, and has every operation
+that writes. So it also shows whether this tree applies entries exactly as the release did.
+"""
+
+import tarfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from hashlib import sha256
+from pathlib import Path
+
+from raftcache import Cache, Client
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.server.offline.verify import survey_log
+from raftcache.statemachine.codec import PutRun, decode_batch
+from raftcache.statemachine.model.result_codec import encode_cached_result
+from raftcache.statemachine.operations import TAG_BY_OPERATION, PutMany
+from raftcache.statemachine.tables.meta import ShardPhase
+from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.state.manifest import CheckpointManifest, read_manifest
+from tests.compatibility import baselines, sample_data
+from tests.compatibility.baselines import Baseline
+from tests.compatibility.sample_data import LASTING, run
+from tests.framework.cli.shell import Shell
+from tests.framework.processes.cluster import Cluster, Node, wait_until
+from tests.framework.processes.ports import free_port
+from tests.framework.statemachine.shard import Shard
+
+ARCHIVE = "data-directory.tar.xz"
+KEY_FILE = "test-key.txt"
+_SETTINGS = {"storage.segment_bytes": "1MiB", "limits.step_records": 64}
+"""They keep the fixture small: a Redis call of a hundred keys is then committed in parts."""
+_LEFT_OUT = ("lock", "admin.token", "events.log", "audit")
+"""The beginnings of the names of files that describe the recording machine, and on which nothing depends."""
+WRITES = {kind for kind in TAG_BY_OPERATION if kind.writes()}
+
+
+@contextmanager
+def one_node(root: Path) -> Iterator[Cluster]:
+    """Yields a cluster of one node with a Redis port, not started yet."""
+    settings = _SETTINGS | {"listen.redis": f"127.0.0.1:{free_port()}"}
+    with closing(Cluster(root, nodes=1, shards=1, settings=settings)) as cluster:
+        yield cluster
+
+
+def unpack(release: Path, target: Path) -> Path:
+    """Unpacks the release's data directory into `target`, and returns that."""
+    with tarfile.open(release / ARCHIVE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(target)
+    return target
+
+
+def contents(node: Node) -> Baseline:
+    """Returns what clients read from a node that has the data of the fixtures."""
+    return sample_data.read(node, "early") | sample_data.read(node, "late")
+
+
+def manifests(data: Path) -> dict[str, CheckpointManifest]:
+    """Returns the manifest of each replica's checkpoint, by its directory."""
+    return {directory: read_manifest(OsDisk(), directory)[0] for directory in map(str, data.glob("replicas/*"))}
+
+
+def _logs(data: Path) -> dict[int, list[LogEntry]]:
+    """Returns the entries of each shard but the catalog."""
+    with closing(survey_log(str(data))) as found:
+        return {
+            log.shard: list(found.entries_after(replica, log.start_index, log.start_term))
+            for replica, log in found.logs.items()
+            if log.shard
+        }
+
+
+def _operations(entries: list[LogEntry]) -> set[type]:
+    kinds: set[type] = set()
+    for entry in entries:
+        for command in decode_batch(entry.data)[1] if entry.kind is EntryKind.COMMANDS else ():
+            if isinstance(command, PutRun):
+                kinds.add(PutMany)
+            else:
+                kinds |= {type(each) for each in (command.operation, *getattr(command.operation, "changes", ()))}
+    return kinds
+
+
+def missing_operations(data: Path) -> list[str]:
+    """Returns the names of the writing operations that the log of a data directory lacks."""
+    return sorted(kind.__name__ for kind in WRITES.difference(*map(_operations, _logs(data).values())))
+
+
+def replay(data: Path) -> Baseline:
+    """Applies each log to an empty state, and returns digests of all that replicas compare, taken after every entry."""
+    found: Baseline = {}
+    checkpoints = {(each.checkpoint.index, each.checkpoint.state_hash) for each in manifests(data).values()}
+    for number, entries in _logs(data).items():
+        shard = Shard(shard=1) if number == 1 else Shard(shard=number, ranges=(), phase=ShardPhase.FILLING)
+        reaches_checkpoint = False
+        machine, results, states = shard.machine, sha256(), sha256()
+        for entry in entries:
+            if entry.kind is EntryKind.COMMANDS:
+                results.update(b"".join(map(encode_cached_result, machine.apply(entry.index, entry.term, entry.data))))
+            elif entry.kind is EntryKind.CONFIGURATION:
+                machine.apply_configuration(entry.index, entry.term, entry.data)
+            else:
+                machine.apply_empty(entry.index, entry.term)
+            states.update(b"%d %d %d" % (machine.state_hash, machine.revision, machine.clock_ms))
+            states.update(machine.table_hashes())
+            reaches_checkpoint |= (entry.index, f"{machine.state_hash:032x}") in checkpoints
+        records = sha256(repr(list(shard.records.scan(b"", None))).encode())
+        digests = {"results": results, "states": states, "records": records}
+        found[f"shard {number}"] = {"entries": len(entries), "reaches its checkpoint": reaches_checkpoint} | {
+            name: digest.hexdigest()[:16] for name, digest in digests.items()
+        }
+    return found
+
+
+def record(release: Path, scratch: Path) -> None:
+    """Writes the fixtures into the folder `release`."""
+    with one_node(scratch / "source") as source:
+        source.start()
+        run(source.nodes[0], "put restored v")
+        run(source.nodes[0], f"backup save {scratch}/backups")
+    with one_node(scratch) as cluster:
+        cluster.start()
+        (node,) = cluster.nodes
+        run(node, f"backup restore {scratch}/backups")
+        sample_data.write(cluster, node, "early")
+        _cause_rare_operations(node)
+        _split(node)
+        with Client(node.address, timeout=120) as client:
+            client.put("leased", b"v", lease=client.grant_lease("leased", ttl=LASTING))
+            client.lock("held", ttl=LASTING).__enter__()
+            assert 0 == node.stop(), node.tail()  # It takes checkpoints.
+            node.start()
+            sample_data.write(cluster, node, "late")
+            baselines.save(release, "contents", contents(node))
+            run(node, f"backup save {release} backup")
+            Shell(scratch)("backup", "keygen", str(release / KEY_FILE))
+            run(node, f"backup save {release} encrypted-backup --key-file {release / KEY_FILE}")
+            node.kill()
+            assert not (missing := missing_operations(node.data)), f"_cause_rare_operations must cause {missing}"
+            _pack(node.data, release / ARCHIVE)
+            baselines.save(release, "replay", replay(node.data))
+            node.start()  # The client releases its lock when it closes.
+
+
+def _cause_rare_operations(node: Node) -> None:
+    """Has the node log the operations that the sample data does not need."""
+    run(node, "namespace create cache --max-keys 2 --evict lru")
+    with Client(node.address, namespace="cache", timeout=120) as client:
+        for number in range(5):
+            client.put(str(number), b"v")
+    run(node, "namespace drop cache --yes")
+    with Client(node.address, timeout=120) as client:
+        lease = client.grant_lease("revoked", ttl=600)
+        client.keep_alive(lease)
+        client.revoke_lease(lease)
+        client.put("expired", b"v", ttl=0.001)
+        client.put("renewed", b"v", ttl=3, sliding=True)
+        with Client(node.address, cache=Cache(), timeout=120) as caching:
+
+            def is_logged() -> bool:
+                client.get("renewed")
+                caching.get("early 0")
+                return not {"Renew", "SetCachedSlots", "Purge"}.intersection(missing_operations(node.data))
+
+            wait_until(is_logged, "the node's own operations", poll_seconds=0.2)
+    with sample_data.redis_at(node) as redis:
+        keys = [f"many {number}" for number in range(100)]
+        redis.pipeline().mset(dict.fromkeys(keys, "v")).rpush("garbage", *keys * 20).execute()
+        redis.pipeline().delete("garbage", *keys).execute()
+
+
+def _split(node: Node) -> None:
+    """Cancels one split of the only shard, and completes another."""
+    run(node, "cluster set jobs.bytes-per-second 1B")
+    (job,) = run(node, "shard split 1")["jobs"]
+    wait_until(lambda: bool(node.events("split_copy_started")), "the split to begin")
+    run(node, f"jobs cancel {job} --wait")
+    run(node, "cluster set jobs.bytes-per-second 0")
+    run(node, "shard split 1 --wait")
+
+
+def _pack(data: Path, target: Path) -> None:
+    def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        member.uid = member.gid = member.mtime = 0
+        member.uname = member.gname = ""
+        return None if Path(member.name).name.startswith(_LEFT_OUT) else member
+
+    with tarfile.open(target, "w:xz") as archive:
+        archive.add(data, ".", filter=anonymous)

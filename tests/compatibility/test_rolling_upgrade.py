@@ -1,0 +1,192 @@
+"""Real nodes move from an older release to a newer one and back, one at a time, under gRPC and Redis load."""
+
+import os
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import redis
+
+from raftcache.admin.v1 import admin_pb2
+from tests.compatibility import next_release, sample_data
+from tests.compatibility.baselines import FOLDER, RELEASES, THIS_RELEASE, Baseline
+from tests.framework.processes.background_clients import BackgroundClient, Counting, PutClient
+from tests.framework.processes.checked_writers import lost
+from tests.framework.processes.cluster import Cluster, Node, wait_until
+from tests.framework.processes.ports import free_port
+from tests.framework.sources import TOP
+
+pytestmark = pytest.mark.long
+
+SMALL_LOG = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.trailing_log_bytes": "0B"}
+"""A node that was stopped then needs a snapshot, so each release reads those of the other."""
+HARMFUL_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node")
+
+Install = Callable[[Node], None]
+
+
+class RedisLoad(BackgroundClient):
+    """One thread per node, which adds numbers to a list and to a hash in transactions."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(len(cluster.nodes), "redis")
+        self._nodes = cluster.nodes
+        self._added: list[set[int]] = [set() for _ in cluster.nodes]
+        self.restarting: Node | None = None
+        """The only node whose clients may get errors."""
+
+    def turn(self, thread: int, number: int) -> None:
+        node = self._nodes[thread]
+        was_restarting = node is self.restarting
+        try:
+            with sample_data.redis_at(node) as client:
+                client.pipeline().rpush(f"list{thread}", number).hset(f"hash{thread}", str(number), "v").execute()
+            self._added[thread].add(number)
+        except redis.RedisError as error:
+            if not was_restarting and node is not self.restarting:
+                self.errors[repr(error)] += 1
+
+    def check(self, node: Node) -> int:
+        """Asserts that each acknowledged transaction took effect once, whole and in order. Returns their number."""
+        with sample_data.redis_at(node) as client:
+            for thread, added in enumerate(self._added):
+                listed = [int(each) for each in client.lrange(f"list{thread}", 0, -1)]
+                assert sorted(added) == [each for each in listed if each in added] != []
+                assert sorted(listed) == sorted(map(int, client.hkeys(f"hash{thread}")))
+        return sum(map(len, self._added))
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Three nodes with Redis ports, not started yet."""
+    with closing(Cluster(tmp_path, shards=2, settings=SMALL_LOG | {"log.level": "debug"})) as cluster:
+        for node in cluster.nodes:
+            node.settings["listen.redis"] = f"127.0.0.1:{free_port()}"
+        yield cluster
+        _harmless_events(cluster)  # This names the cause if the test has only timed out.
+
+
+def upgrade_and_go_back(cluster: Cluster, *, older: Install, newer: Install) -> None:
+    """Changes the release of each node, and then changes it back. The second node is killed instead of stopped.
+
+    At each step data of every kind is written while the node is down, and again when it leads. All nodes must read it alike.
+    """
+    for node in cluster.nodes:
+        older(node)
+    cluster.start()
+    level, written = cluster.info().feature_level, dict[str, Baseline]()
+    sample_data.run(cluster.nodes[0], "cluster set balance.leaders off")
+
+    def write_samples(node: Node) -> None:
+        name = f"step{len(written):02}"
+        sample_data.write(cluster, node, name)
+        written[name] = sample_data.read(node, name)
+
+    steps = [(install, at) for install in (newer, older) for at in range(len(cluster.nodes))]
+    with closing(Counting(cluster, threads=1)) as counters:
+        with PutClient(cluster, timeout=60) as puts, counters, RedisLoad(cluster) as transactions:
+            for install, at in steps:
+                node = transactions.restarting = cluster.nodes[at]
+                version = _version_of(cluster, node)
+                if at == 1:
+                    node.kill()
+                else:
+                    assert 0 == node.stop(), node.tail()
+                write_samples(cluster.nodes[at - 1])
+                install(node)
+                cluster.restart(node)
+                _lead_all_shards(cluster, node)
+                assert version != _version_of(cluster, node)
+                transactions.restarting = None
+                write_samples(node)
+                for reader in cluster.nodes:
+                    _ask_for_reports(cluster, reader)
+                    for name in list(written)[-2:]:
+                        assert written[name] == sample_data.read(reader, name)
+                for load in (puts, counters, transactions):
+                    load.progress(50)
+                _wait_for_comparison(cluster)
+        assert {} == puts.errors + counters.errors + transactions.errors
+        assert counters.counted == counters.stored()
+    assert [] == lost(cluster, puts.acknowledged)
+    checked = transactions.check(cluster.nodes[0])
+    assert written == {name: sample_data.read(cluster.nodes[0], name) for name in written}
+    assert level == cluster.info().feature_level
+    assert all(node.events("snapshot_installed") for node in cluster.nodes)
+    print(f"checked {len(puts.acknowledged)} puts, {counters.counted.total()} increments and {checked} transactions")
+
+
+def _version_of(cluster: Cluster, node: Node) -> str:
+    return next(each.version for each in cluster.info().nodes if each.name == node.name)
+
+
+def _lead_all_shards(cluster: Cluster, node: Node) -> None:
+    wait_until(lambda: cluster.info().healthy, f"{node.name} to catch up", poll_seconds=0.2)
+    cluster.wait_preferred_leaders(node=cluster.node_id(node))
+
+
+def _harmless_events(cluster: Cluster) -> list[dict[str, object]]:
+    """Returns the events of all nodes, and asserts that none shows an incompatibility."""
+    events = [event for node in cluster.nodes if node.starts for event in node.history()]
+    assert [] == [event for event in events if event.get("event") in HARMFUL_EVENTS]
+    return events
+
+
+def _wait_for_comparison(cluster: Cluster) -> None:
+    """Waits until the replicas of both shards have been compared once more, and asserts that they agree."""
+
+    def agreements() -> Counter[object]:
+        return Counter(event["shard"] for event in _harmless_events(cluster) if event.get("event") == "replicas_agree")
+
+    before = agreements()
+    wait_until(lambda: {1, 2} <= set(agreements() - before), "the replicas to be compared", poll_seconds=0.5)
+
+
+def _ask_for_reports(cluster: Cluster, node: Node) -> None:
+    """Has `node` collect the reports of all nodes, as it does for operators."""
+    admin = cluster.admin(node)
+    members = admin.GetCluster(admin_pb2.GetClusterRequest(), timeout=60, wait_for_ready=True).nodes
+    assert all(member.alive for member in members)
+    admin.GetLoad(admin_pb2.GetLoadRequest(), timeout=60)
+    assert [] == sample_data.run(node, "events")["silent_nodes"]
+
+
+def _git(*words: str) -> bytes:
+    return subprocess.run(["git", *words], cwd=TOP, stdout=subprocess.PIPE, check=True).stdout
+
+
+def _older_commit() -> str:
+    """Returns `UPGRADE_FROM`, or else the tag of the previous release, or else the commit of the first baselines."""
+    earlier = [f"v{release.name}" for release in RELEASES if release.name != THIS_RELEASE]
+    return (
+        os.environ.get("UPGRADE_FROM")
+        or "".join(earlier[-1:])
+        or _git("log", "-1", "--format=%h", "--", str(FOLDER)).decode().strip()
+    )
+
+
+def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, tmp_path: Path) -> None:
+    """No acknowledged write is lost or repeated, and only the Redis clients of a restarting node get errors."""
+    commit, tree = _older_commit(), tmp_path / "older"
+    print(f"upgrading from {commit}")
+    tree.mkdir()
+    subprocess.run(["tar", "-xC", tree], input=_git("archive", commit, "raftcache"), check=True)
+    with (tree / "raftcache/version.py").open("a") as file:
+        file.write('VERSION += "+older"\n')  # Two commits may have the same version.
+    upgrade_and_go_back(
+        cluster, older=lambda node: setattr(node, "release", tree), newer=lambda node: setattr(node, "release", None)
+    )
+
+
+def test_this_release_can_be_the_older_side_of_an_upgrade(cluster: Cluster) -> None:
+    """It works beside a release with more fields, RPCs and reports, and starts on the files that such a one leaves."""
+    upgrade_and_go_back(
+        cluster,
+        older=lambda node: setattr(node, "module", "raftcache.cli"),
+        newer=lambda node: setattr(node, "module", next_release.__name__),
+    )
+    events = sample_data.run(cluster.nodes[0], "events --limit 1000")["events"]
+    assert "does not serve RPC 255" in str(events)
