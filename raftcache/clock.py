@@ -35,9 +35,7 @@ class Clock(Protocol):
         ...
 
     def wall_ms(self) -> int:
-        """Returns this machine's wall-clock time, in milliseconds since 1970-01-01 UTC. It may jump forward and
-        back.
-        """
+        """Returns this machine's Unix time in milliseconds. It may jump forward and back."""
         ...
 
     def wall_us(self) -> int:
@@ -63,10 +61,7 @@ class SystemClock:
 
 
 class NodeClock(SystemClock):
-    """The `Clock` of a server process. Its monotonic time keeps counting while the machine is suspended.
-
-    It works only on Linux: Python can read no such clock elsewhere.
-    """
+    """The `Clock` of a server. Its monotonic time counts while the machine is suspended, which needs Linux."""
 
     __slots__ = ("_read_ns",)
 

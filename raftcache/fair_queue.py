@@ -30,7 +30,6 @@ class FairQueue(Generic[ItemT]):
         self.groups.setdefault(group, {})[item] = None
 
     def discard(self, item: ItemT) -> None:
-        """Removes `item` if it is in the queue."""
         group = self._group_of.pop(item, None)
         if group is not None:
             del self.groups[group][item]

@@ -31,9 +31,7 @@ BASE: Final = 1
 """The lowest feature level, which every release supports."""
 
 NEWEST: int = 1
-"""The highest feature level that this release supports. It is not `Final`, so that tests of the compiled build can make
-up a next level.
-"""
+"""The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0"}
 """The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes older than
 `FIRST_RELEASES[BASE]`, so a release that no longer works beside its older predecessors raises that entry.

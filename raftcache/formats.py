@@ -89,7 +89,6 @@ class Format(Generic[T]):
             raise self._malformed(cause) from cause
 
     def _malformed(self, cause: Exception) -> Exception:
-        """Returns the format's error for a failure of msgspec."""
         why = "it is nested too deeply" if isinstance(cause, RecursionError) else str(cause) or "it is too large"
         return self.error(f"{self.what} is malformed: {why}")
 

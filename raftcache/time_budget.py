@@ -31,9 +31,7 @@ connections have a separate budget, so they never wait behind anonymous ones.
 
 
 class TimeBudget:
-    """A time limit of `budget_ns` nanoseconds for a piece of work. It starts at construction, and again with each call
-    of `restart`.
-    """
+    """A limit of `budget_ns` for a piece of work. It starts at construction, and again at each `restart`."""
 
     __slots__ = ("_budget_ns", "_clock", "_ends_ns")
 
@@ -59,18 +57,14 @@ class WorkBudget:
     __slots__ = ("_started", "_time", "_work", "_work_max")
 
     def __init__(self, clock: Clock, work_max: int, budget_ns: int = TURN_BUDGET_NS) -> None:
-        """Creates a budget of `budget_ns` nanoseconds and `work_max` units of work, in whichever unit the caller passes
-        to `charge`.
-        """
+        """`work_max` is in whichever unit the caller passes to `charge`."""
         self._time = TimeBudget(clock, budget_ns)
         self._work_max = work_max
         self._work = 0
         self._started = False
 
     def restart(self) -> None:
-        """Makes the whole time and amount of work available again, for a new event-loop iteration. The time runs from
-        the next call of `spent`.
-        """
+        """Makes the whole budget available again. Its time runs from the next call of `spent`."""
         self._work, self._started = 0, False
 
     def charge(self, work: int) -> None:
@@ -78,9 +72,7 @@ class WorkBudget:
         self._work += work
 
     def exhaust(self) -> None:
-        """Uses up what is left of this event-loop iteration's allowance, so that `spent` returns True until the next
-        `restart`.
-        """
+        """Makes `spent` return True until the next `restart`."""
         self._work = self._work_max
 
     def spent(self) -> bool:
@@ -112,9 +104,7 @@ class SharedBudget:
     def __init__(
         self, clock: Clock, call_soon: Callable[[Callable[[], None]], object], budget_ns: int = TURN_BUDGET_NS
     ) -> None:
-        """Creates a budget of `budget_ns` nanoseconds per event loop iteration. `call_soon` must run a function in the
-        next iteration.
-        """
+        """`call_soon` must run a function in the next iteration of the event loop."""
         self._budget = TimeBudget(clock, budget_ns)
         self._call_soon = call_soon
         self._running = False

@@ -166,10 +166,7 @@ JobSpec = (
 
 
 class JobState(StrEnum):
-    """The state of a job. A queued, running or cancelling job is open; in the other states it has ended.
-
-    The values are stored in the cluster metadata.
-    """
+    """The state of a job, as the cluster metadata stores it. A queued, running or cancelling job is open."""
 
     QUEUED = "queued"
     RUNNING = "running"
@@ -187,9 +184,7 @@ class JobOrigin:
     """The submitter: `operator`, `planner` (the balancer) or `cluster` (an automatic repair or replacement)."""
     reason: str = ""
     key: str = ""
-    """An idempotency key that the caller chose, or empty. While a job with this key is remembered, submitting it again
-    creates no new job.
-    """
+    """The caller's idempotency key, or empty. While its job is remembered, the same key creates no other."""
     user: str = ""
     """The user who submitted the job, or empty if the cluster itself did or access control was off."""
 
@@ -216,9 +211,7 @@ class Job:
     """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
     done: int = 0
-    """How many of the `total` parts are done. Depending on the job, a part is a replica, shard, leadership, node or
-    stage.
-    """
+    """How many of the `total` parts are done: replicas, shards, leaderships, nodes or stages."""
     total: int = 1
     note: str = ""
     """What an open job is waiting for, or why a job was cancelled or has failed."""
@@ -240,7 +233,6 @@ class Job:
         return self.state in (JobState.QUEUED, JobState.RUNNING, JobState.CANCELLING)
 
     def is_stalled(self, now_ms: int) -> bool:
-        """Returns whether the job is open and has made no progress for `STALLED_MS`."""
         return self.is_open and now_ms - (self.progressed_ms or self.submitted_ms) >= STALLED_MS
 
     def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":

@@ -68,7 +68,6 @@ SAVED_LIBRARIES: Final = JsonFormat("the function libraries of a backup", list[L
 
 
 def library_key(owner: int, name: str) -> str:
-    """Returns the key of a library in `ClusterMetadata.libraries`."""
     return f"{owner}/{name}"
 
 

@@ -115,7 +115,6 @@ class ShardMetadata:
     change: ShardChange | None = None
 
     def on_node(self, node: NodeId) -> ReplicaMetadata | None:
-        """Returns the shard's replica on `node`, or None if that node has none."""
         return next((replica for replica in self.replicas if replica.node == node), None)
 
     def replica(self, replica_id: ReplicaId) -> ReplicaMetadata | None:
@@ -199,7 +198,6 @@ class ClusterMetadata:
         return [shard for shard in self.shards.values() if shard.change is not None and shard.change.id == job.id]
 
     def shards_on(self, nodes: tuple[NodeId, ...]) -> list[ShardMetadata]:
-        """Returns the shards that have a replica on any of the nodes."""
         return [shard for shard in self.shards.values() if any(placed.node in nodes for placed in shard.replicas)]
 
     def is_active(self, node: NodeId) -> bool:
@@ -233,9 +231,7 @@ class ClusterMetadata:
         return f"{entry.name} ({node})" if entry is not None else str(node)
 
     def shard_slots(self) -> list[SlotRanges]:
-        """Returns the slot ranges of each shard that owns slots. A shard that is being split counts as its two
-        children.
-        """
+        """Returns the slot ranges of each shard that has any. A splitting shard counts as its two children."""
         slots: list[SlotRanges] = []
         for shard in self.shards.values():
             if isinstance(shard.change, Split):
@@ -456,10 +452,7 @@ def with_setting(metadata: ClusterMetadata, name: str, value: str) -> ClusterMet
 
 
 def without_node(metadata: ClusterMetadata, node: NodeId) -> ClusterMetadata:
-    """Returns the metadata without the node's entry.
-
-    Raises: `PreconditionFailed` if the node still holds a replica or is receiving one.
-    """
+    """Returns the metadata without the node. Raises: `PreconditionFailed` if it holds or is receiving a replica."""
     if node not in metadata.nodes:
         return metadata
     holding = sorted(shard.shard for shard in metadata.shards.values() if shard.on_node(node))

@@ -14,7 +14,6 @@ RESTORING_MESSAGE: Final = (
     "clients are refused until a backup is restored completely; "
     "if `raftcache backup restore` has not begun or was interrupted, run it"
 )
-"""The message with which clients are refused while a backup is being restored."""
 
 
 class RestoreStage(IntEnum):

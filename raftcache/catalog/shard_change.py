@@ -111,7 +111,6 @@ class NewShard(Struct, frozen=True, tag="new-shard"):
     """Marks a child that has no slots yet. All its listed replicas start its Raft group together."""
 
     parent: ShardId
-    """The shard that is being split."""
     id: int
     """The id of the job that splits it."""
 

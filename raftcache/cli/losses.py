@@ -12,9 +12,7 @@ from raftcache.ids import CATALOG_SHARD
 from raftcache.labels import LABELS
 
 _EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
-"""Ranks eviction policies by what they may evict: 0 for nothing, 1 for keys with a TTL. Unlisted policies have the rank
-`_ANY_KEY`.
-"""
+"""Ranks policies by what they may evict: 0 for nothing, 1 for keys with a TTL, and `_ANY_KEY` if unlisted."""
 _ANY_KEY = 2
 
 
@@ -145,9 +143,7 @@ def of_voter_change(cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shar
 
 
 def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], labels: Mapping[str, str]) -> str:
-    """Returns a warning if the new `labels` would make shards survive fewer failures, or else "". The labels apply to
-    `nodes`, or to the nodes that replace them.
-    """
+    """Returns a warning if `labels` on `nodes` or their successors would lower the failure tolerance, or else ""."""
     changed = admin_pb2.GetClusterResponse(nodes=cluster.nodes)
     for each in changed.nodes:
         if each.node in nodes:
@@ -166,9 +162,7 @@ def of_labels(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int], lab
 
 
 def of_leaving_nodes(cluster: admin_pb2.GetClusterResponse, nodes: Collection[int]) -> str:
-    """Returns a warning if removing `nodes` would make shards survive fewer failures even with the best placement of
-    replicas, or else "".
-    """
+    """Returns a warning if removing `nodes` would lower the failure tolerance under any placement, or else ""."""
     before = {each.node for each in cluster.nodes if each.state != "leaving"}
     sizes = {shard: len(voters) for shard, voters in _voters_by_shard(cluster).items()}
     for label in ("zone", "rack"):

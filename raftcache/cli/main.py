@@ -70,9 +70,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "debug": ("debug:debug", "Report a bug, measure, and inspect or rescue data."),
     },
 }
-"""The top-level commands, as `{help heading: {name: (import path, short help)}}`. An import path is a
-`module:attribute` in this package.
-"""
+"""The top-level commands, as `{help heading: {name: ("module:attribute" in this package, short help)}}`."""
 
 SUBCOMMANDS: dict[str, tuple[str, ...]] = {
     "cluster": ("top.commands:top", "upgrade.commands:upgrade", "upgrade.commands:restart"),
@@ -211,7 +209,6 @@ class RootGroup(click.Group):
 
 
 def _is_in_shell() -> bool:
-    """Returns whether the command runs inside `raftcache shell`."""
     from raftcache.cli.toolkit import connect
 
     return connect.shell_clients is not None
@@ -226,13 +223,11 @@ def _import_command(import_path: str) -> click.Command:
 
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
-    """Returns the error for the unknown command `rest[0]` in the group `path`."""
     message = f"No such command {rest[0]!r}. {suggestion(ctx, [*path, *rest])}"
     return click.UsageError(message.rstrip(), find_command(ctx, path))
 
 
 def _print_completion(ctx: click.Context, _: click.Parameter, shell: str | None) -> None:
-    """Prints the completion script for `shell` and exits, if `--completion` is given."""
     if shell is None or ctx.resilient_parsing:
         return
     from click.shell_completion import get_completion_class

@@ -76,9 +76,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "--version": ("version",),
     "--completion SHELL": ("completion",),
 }
-"""Maps each command to the other names that people try for it. Without it, `set` would be corrected to `get` instead of
-`put`.
-"""
+"""The other names that people try for each command. Without them, `set` would be corrected to `get`, not `put`."""
 
 VERBS = (
     ("add", "create", "new", "join", "grant"),

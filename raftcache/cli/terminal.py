@@ -37,17 +37,14 @@ def colour_choice() -> bool | None:
 
 
 def green(text: str) -> str:
-    """Returns `text` in green, the colour of success."""
     return click.style(text, fg="green")
 
 
 def yellow(text: str) -> str:
-    """Returns `text` in yellow, the colour of warnings."""
     return click.style(text, fg="yellow")
 
 
 def red(text: str) -> str:
-    """Returns `text` in bold red, the style of failures."""
     return click.style(text, fg="red", bold=True)
 
 

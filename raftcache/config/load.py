@@ -138,7 +138,6 @@ def parse_assignment(text: str) -> tuple[str, str]:
 
 
 def section_type(section: "Field[object]") -> type:
-    """Returns the dataclass of a section, given its field in `Config`."""
     factory = section.default_factory
     assert factory is not MISSING, section.name
     assert isinstance(factory, type), section.name

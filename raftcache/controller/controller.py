@@ -33,9 +33,7 @@ class ControllerParts:
 
 
 class Controller:
-    """Runs the controller's parts, such as the job runner and the balancer. Every node has a `Controller`, which is
-    idle unless the node leads the catalog.
-    """
+    """Runs the job runner, the balancer and the other parts while this node leads the catalog."""
 
     def __init__(
         self,
@@ -122,9 +120,7 @@ class Controller:
             parts.balancer = None
 
     def _count_absences(self) -> None:
-        """Adds one tick to each disconnected node's time in `_away_ms`. The count pauses while the local catalog
-        replica knows no leader, because this node may then be cut off itself.
-        """
+        """Adds a tick to `_away_ms`, unless the catalog has no known leader: this node may then be the one cut off."""
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is None:
             self._away_ms = {}

@@ -32,9 +32,7 @@ GIVE_UP_AFTER_NS: Final = 60_000 * NS_PER_MS
 is given up. A restart takes less.
 """
 SILENT_ELECTIONS: Final = 3
-"""The number of election timeouts after which an unreachable node is assumed to lead no shard, so that its drain can
-finish.
-"""
+"""After this many election timeouts an unreachable node is taken to lead nothing, so that its drain can finish."""
 
 SHORT_RETENTION_MS: Final = 30_000
 """The longest time that a split's closed parent is kept if it has a replica on a leaving or full node. That is still
@@ -84,9 +82,7 @@ class JobRunner:
         self._closed_since_ns: dict[ShardId, int] = {}
         """For each listed shard that a split has closed, the monotonic time at which that was first seen."""
         self._idle_inputs: tuple[int, NodeConditions] | None = None
-        """The metadata epoch and the node conditions at the last step in which no job could advance. Jobs are not
-        examined again until the epoch or the conditions change.
-        """
+        """The epoch and conditions with which no job could advance. Jobs are not examined until they change."""
         self._writing = False
 
     def tick(self, receivers: ReceiverInfo) -> None:

@@ -108,7 +108,6 @@ class QuotaAllocator:
         self._round = None
 
     def tick(self) -> None:
-        """Begins a round if one is due."""
         metadata = self._registry.metadata
         if metadata.epoch != self._seen_epoch:
             self._seen_epoch, self._idle = metadata.epoch, not metadata.namespaces.epoch

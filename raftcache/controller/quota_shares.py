@@ -19,9 +19,7 @@ MARGIN_PARTS: Final = 16
 that do not grow.
 """
 GAIN_PARTS: Final = 128
-"""Quota is moved only if a share would grow by more than 1/128 of its size. A smaller gain is not worth a log entry in
-every shard.
-"""
+"""Quota moves only if a share would grow by over 1/128. A smaller gain is not worth a log entry in every shard."""
 
 
 @dataclass(slots=True)
@@ -106,9 +104,7 @@ def apportion(total: int, weights: list[int]) -> list[int]:
 
 
 def _is_short(claim: QuotaClaim, ideal: int) -> bool:
-    """Returns whether a shard is short of quota: raising its share to `ideal` would let a refused write fit, or more
-    than double the unused part of the share.
-    """
+    """Returns whether the share `ideal` would let a refused write fit, or more than double the unused quota."""
     headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
     if claim.wanted and headroom < claim.wanted <= ideal_headroom:
         return True
@@ -130,9 +126,7 @@ def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int
 
 
 def _max_min_shares(limit: int, needs: list[int], slots: list[int]) -> list[int]:
-    """Divides `limit` by weighted max-min fairness: shards with small needs get all they need, and the others split the
-    rest by their slots.
-    """
+    """Divides `limit` by max-min fairness, weighted by the shards' slots."""
     shares, slots_left = [0] * len(needs), sum(slots)
     for position in sorted(range(len(needs)), key=lambda position: needs[position] / slots[position]):
         shares[position] = min(needs[position], -(-limit * slots[position] // slots_left))

@@ -131,9 +131,7 @@ class Fanout:
         self._policy.on_round_done(partial(self._advance, [arrived[each] for each in range(len(arrived))]))
 
     def _buffer_pages(self, replies: list[Reply]) -> None:
-        """Counts scan results as bytes in flight while they wait for the other shards' replies. If they would exceed
-        `limits.in_flight_bytes_max`, it replaces the round's results with an error.
-        """
+        """Counts waiting scan results as in flight, and fails the round beyond `limits.in_flight_bytes_max`."""
         share, bytes_max = self._share, self._gateway.limits.in_flight_bytes_max
         size = sum([_page_bytes(each) for each in replies])
         # A call that is alone passes even above the limit, or it could never end.

@@ -45,9 +45,7 @@ from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
 _NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
-"""A namespace name from a client is truncated to this length before it is cached or quoted in an error. Every valid
-name is shorter, so a truncated name matches no namespace.
-"""
+"""A client's namespace name is cut to this length before it is cached or quoted. Every valid name is shorter."""
 
 _SIZE_LIMIT: Final = re.compile(
     r"limits\.(?!in_flight|connections|memory|session|idempotency)(\w+_max)\b|redis\.script_(?:cpu_ms|memory_bytes)\b"
@@ -227,10 +225,7 @@ class Gateway:
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks that `peer` may read every key that `operation` reads, and write every key that it writes.
-
-        Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
-        """
+        """Checks the rights on the operation's keys. Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`."""
         authorizer, login = self.authorizer, peer.login
         if authorizer.permissions(login, method).all_keys:
             return

@@ -125,9 +125,7 @@ class ClientLimiter:
         on_bug: Callable[[Exception], None],
         descriptors_max: int = 1 << 30,
     ) -> None:
-        """Creates a limiter without connections.
-
-        `on_ended(method, code, took_ns)` is called for each finished unary call that could be read, also if the server
+        """`on_ended(method, code, took_ns)` is called for each finished unary call that could be read, also if the server
         itself refused it. The code is gRPC's, and CANCELLED means that the client or its connection gave the call up.
         `on_refused` is called when a connection is refused or evicted. `on_bug(error)` is called when a handler raised,
         which handlers must not do.
@@ -218,9 +216,7 @@ class ClientLimiter:
             asyncio.get_running_loop().call_soon(self._evict)
 
     def assign(self, connection: ServedConnection, user: UserShares) -> bool:
-        """Counts a connection for `user`, as whom it has signed in. If that user has its share of the connections, it
-        refuses the connection instead, and returns False.
-        """
+        """Counts a connection for `user`, or refuses it and returns False if that would exceed the user's share."""
         limit, earlier = min(self.limits.connections_max, self.descriptors_max), connection.user
         if user.id not in (earlier.id, NO_OWNER) and not user.connections.allows(1, limit):
             error = _share_error(user.connections, "connections", "limits.connections_max", limit)
@@ -384,10 +380,7 @@ class ClientListener:
         )
 
     def reload_tls(self, tls: ClientPortTls) -> None:
-        """Uses the certificates in `tls` for new connections. Open connections are not affected.
-
-        Raises: `ConfigError` if the certificates are invalid.
-        """
+        """Uses these certificates for new connections only. Raises: `ConfigError` if they are invalid."""
         assert isinstance(self._server, TlsServer), "a port without TLS has no certificates"
         self._server.context = tls.context(*self._protocols)
         self._tls = tls

@@ -89,9 +89,7 @@ class Routes(Protocol):
         ...
 
     def slots_of(self, shard: ShardId) -> SlotRange | None:
-        """Returns the slots that the shard owns, or that it owned until a split closed it. Returns None if it has
-        never owned any as far as this node knows, or has been removed.
-        """
+        """Returns the slots that the shard owns or owned until its split, or None if this node knows of none."""
         ...
 
     def slot_owners(self) -> Sequence[ShardId]:

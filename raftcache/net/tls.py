@@ -45,7 +45,6 @@ class TlsFiles:
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """The paths of the certificate, the key and, if it is set, the authority."""
         return tuple(path for path in (self.certificate, self.key, self.authority) if path is not None)
 
 
@@ -285,9 +284,7 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
 
 
 def load_certificates(path: Path, what: str) -> list[x509.Certificate]:
-    """Returns the certificates in a PEM file. Raises: `ConfigError`, in which `what` describes the file, if it cannot
-    be read or holds none.
-    """
+    """Returns the certificates in a PEM file. Raises: a `ConfigError` about `what` if none can be read."""
     from cryptography import x509
 
     try:

@@ -31,9 +31,7 @@ from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 
 DEFER_ACCEPT_SECONDS = 10
-"""About how long the kernel holds back a new connection that has sent nothing (TCP_DEFER_ACCEPT), so that silent
-connections do not delay the others.
-"""
+"""About how long the kernel holds a silent new connection back (TCP_DEFER_ACCEPT), so that it delays no others."""
 CONTENDED_HANDSHAKE_SECONDS = 1.0
 """How long a TLS handshake may take while other connections wait to start theirs. It normally takes one round trip (RFC
 8446 §2) and a few ms of CPU time on each side.
@@ -51,14 +49,10 @@ TIMEOUT_CHECK_SECONDS = 0.1
 ALERT_LINGER_SECONDS = 1.0
 """How long the other side of a failed handshake has to read the TLS alert and close the connection."""
 ACCEPT_RETRY_SECONDS = 1.0
-"""The pause before accepting again when the kernel has no file descriptor or memory for another connection. asyncio's
-own server waits as long.
-"""
+"""The pause when the kernel lacks a descriptor or memory for a connection. asyncio's own server waits as long."""
 
 OnRefused = Callable[[str, str, str], None]
-"""The callback for a refused connection. Its arguments are the remote address, a description of the certificate that
-was presented, and the reason.
-"""
+"""A callback that gets a refused connection's remote address, a description of its certificate, and the reason."""
 
 _CERTIFICATE = 11
 """The type number of the TLS handshake message `certificate` (RFC 8446 §4)."""
@@ -71,9 +65,7 @@ _RECORD_BYTES_MAX = 1 << 14
 
 
 class _ServerSslObject(AlertKeepingSslObject):
-    """A server's TLS state for one connection. It attaches the client's certificate to the error of a failed handshake,
-    for the log.
-    """
+    """Attaches the client's certificate to the error of a failed handshake, for the log."""
 
     certificate = b""
 
@@ -253,9 +245,7 @@ class TlsServer:
             self._loop.call_soon(self._begin_handshakes)
 
     def _begin_handshakes(self) -> None:
-        """Starts handshakes for some connections whose first TLS record has arrived. If too many are running, it
-        cancels slow ones instead.
-        """
+        """Starts the handshakes of some waiting connections, or cancels slow ones if too many are running."""
         self._begin_scheduled = False
         if self._waiting and not self._check_scheduled:
             self._check_scheduled = True
@@ -387,18 +377,14 @@ def describe_certificate(certificate: bytes) -> str:
 
 
 def certificate_errors() -> tuple[type[Exception], ...]:
-    """Returns the exception types that `cryptography` raises for a malformed certificate. It is stricter than OpenSSL,
-    so even a verified certificate may cause one.
-    """
+    """Returns what `cryptography` raises for a malformed certificate, even for one that OpenSSL has verified."""
     from cryptography import x509
 
     return ValueError, TypeError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType
 
 
 def take_over_sockets(bound: asyncio.Server, backlog: int) -> list[socket.socket]:
-    """Closes the asyncio server `bound`, which must not have started serving, and returns its sockets for a `TlsServer`.
-    Each listens with room for `backlog` connections that have not been accepted yet.
-    """
+    """Closes `bound`, which must not be serving yet, and returns its sockets, listening with this `backlog`."""
     sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
     bound.close()
     for listening in sockets:

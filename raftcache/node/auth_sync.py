@@ -26,9 +26,7 @@ from raftcache.node.node import Node
 from raftcache.shard.rpc.messages import PULL_METADATA
 
 CONFIRM_EVERY_NS: Final = NS_PER_SECOND
-"""How often a node reads the catalog while access control is on. A node that has missed a revocation learns of it
-within this time, well inside the promised 2 s.
-"""
+"""How often a node reads the catalog, and so learns of a missed revocation, well inside the promised 2 s."""
 RETRY_EVERY_NS: Final = 200 * NS_PER_MS
 """How often a node tries to read the catalog while it refuses or holds requests."""
 UNCONFIRMED_AFTER_NS: Final = 5 * NS_PER_SECOND

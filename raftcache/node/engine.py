@@ -324,9 +324,7 @@ class Engine:
 
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level. Check it before proposing, sending or storing anything that older releases do
-        not understand.
-        """
+        """The cluster's level. Check it before proposing, sending or storing what older releases cannot read."""
         return self.registry.metadata.feature_level
 
     def local(self, shard: ShardId) -> Replica | None:

@@ -64,9 +64,7 @@ class _AdoptionWait:
 
 
 class NamespaceSync:
-    """Proposes this node's list of namespaces to the shards that it leads. It also lets a caller wait until shards on
-    any node have *adopted* a list, that is, applied it.
-    """
+    """Proposes this node's list of namespaces, and lets callers wait until shards have *adopted* (applied) it."""
 
     def __init__(
         self,
@@ -143,9 +141,7 @@ class NamespaceSync:
     def on_request(
         self, sender: NodeId, request: tuple[int, bool], respond: Callable[[AdoptingShards | None], None]
     ) -> None:
-        """Serves `ADOPT_NAMESPACES`, which asks which shards here have the list of an epoch. It responds once all shards
-        that this node leads have it, or else at the next tick.
-        """
+        """Serves `ADOPT_NAMESPACES`. It responds once all shards led here have the list, or else at the next tick."""
         epoch, by_leaders = request
         self._unanswered.append((epoch, by_leaders, respond))
         if self._registry.metadata.namespaces.epoch < epoch:
@@ -168,7 +164,6 @@ class NamespaceSync:
             respond(shards if listed.epoch >= epoch else None)
 
     def _serving_state(self, replica: Replica) -> StateMachine | None:
-        """Returns the replica's state machine if it runs and serves slots."""
         machine = replica.machine if self._registry.is_running(replica) else None
         return machine if machine is not None and machine.ranges and machine.is_open else None
 
@@ -229,9 +224,7 @@ class NamespaceSync:
         self._maybe_finish(wait)
 
     def _maybe_finish(self, wait: _AdoptionWait) -> None:
-        """Ends the wait once all its shards and nodes have confirmed the list, or its deadline has passed. If a shard
-        splits meanwhile, its confirmation does not count for its children.
-        """
+        """Ends the wait when all have confirmed, or at its deadline. A parent does not confirm for its children."""
         if wait not in self._waits:
             return
         shards = {shard for number in wait.numbers for shard in self.shards_of(number)}
@@ -258,7 +251,6 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
 
 
 def _changes_divided_limit(listed: NamespaceList, machine: StateMachine) -> bool:
-    """Returns whether `listed` changes a limit of a sharded namespace from the one that `machine` has stored."""
     shares = machine.namespaces.shares
     return any(
         each.limits() != shares[each.number].namespace.limits()

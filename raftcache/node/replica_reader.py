@@ -111,19 +111,13 @@ class ReplicaReader:
         self.revision: int = machine.revision
         """The shard's revision before the first read."""
         self.is_snapshot = True
-        """Whether all reads so far saw the same applied state, and none needs a log entry to make an expiry final or to
-        renew a sliding TTL.
-        """
+        """Whether all reads so far saw one state, and none needs a log entry for an expiry or a sliding TTL."""
         self._index = -1
         """The applied index at the last read, or -1 before the first."""
         self._pauses = 0
-        """The value of `StateMachine.pauses` at the last read. It counts the pauses within a partly applied entry, and
-        is 0 between entries. A change means that more of that entry was applied.
-        """
+        """`StateMachine.pauses` at the last read. A change means that more of a long entry was applied."""
         self._unchanged: KeyEntry | None = None
-        """The key entry of the collection that `page` last verified as unchanged, so that its further pages need no
-        check. It is reset to None when the shard has applied anything.
-        """
+        """The key that `page` last found unchanged, and need not check again until the shard applies anything."""
         self._work_before_read = 0
         self._metadata: ClusterMetadata | None = None
         self.random = engine.random
@@ -266,9 +260,7 @@ class ReplicaReader:
         return page.value
 
     def pages_of(self, owner: KeyEntry, namespace: int) -> ReadOnlyPages:
-        """Returns a source of the pages of the collection whose key has the entry `owner`. It must be used before the
-        shard applies anything further.
-        """
+        """Returns a source of the pages of the key `owner`, which is valid until the shard applies anything more."""
         prefix = page_prefix(slot_in(namespace, owner.key), id_of_root(owner.root))
 
         def read(number: int) -> bytes:
@@ -320,9 +312,7 @@ class ReplicaReader:
         return entry is not None
 
     def new_collection_id(self) -> bytes:
-        """Returns an id that no other collection of the cluster has had. Later ids sort higher, so that new pages are
-        stored next to each other.
-        """
+        """Returns an id that is new in the cluster. Later ids sort higher, so that new pages are stored together."""
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
 
     def _read(self, operation: Operation, slot: Slot, now_ms: int) -> Result:

@@ -93,7 +93,6 @@ class RdbReader:
         return data
 
     def is_at_end(self) -> bool:
-        """Returns whether all data has been read."""
         if self._at == len(self._data) and self._file is not None:
             self._crc, self._data, self._at = self.checksum(), self._file.read(_READ_AHEAD_BYTES), 0
         return self._at == len(self._data)

@@ -20,12 +20,10 @@ _ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 
 
 def read_listpack(outer: RdbReader) -> Iterator[bytes]:
-    """Yields the items of a listpack."""
     return _read_items(outer, 6, _listpack_item)
 
 
 def read_ziplist(outer: RdbReader) -> Iterator[bytes]:
-    """Yields the items of a ziplist."""
     return _read_items(outer, 10, _ziplist_item)
 
 
@@ -43,7 +41,6 @@ def read_zipmap(outer: RdbReader) -> Iterator[bytes]:
 
 
 def read_intset(outer: RdbReader) -> Iterator[bytes]:
-    """Yields the members of an intset."""
     reader = RdbReader(outer.string())
     width, count = _unsigned(reader, 4), _unsigned(reader, 4)
     for _ in range(count if width in (2, 4, 8) else 0):
@@ -119,5 +116,4 @@ def encode_listpack_item(item: bytes | int) -> bytes:
 
 
 def encode_listpack(items: bytes, count: int) -> bytes:
-    """Returns the listpack of `count` encoded `items`."""
     return (len(items) + 7).to_bytes(4, "little") + min(count, 0xFFFF).to_bytes(2, "little") + items + bytes([_END])

@@ -146,7 +146,6 @@ _ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes
 
 
 def dump_string(value: bytes) -> bytes:
-    """Returns the payload of a string."""
     return seal_payload(bytes([_STRING]) + encode_string(value), _OLDEST_VERSION)
 
 

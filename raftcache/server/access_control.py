@@ -30,9 +30,7 @@ TICK_NS = 100 * NS_PER_MS
 
 
 class NodeSecrets:
-    """Gives a node's `Authorizer` the administrator secrets that are valid only on this node. They are the admin token
-    and, until the node joins a cluster, the bootstrap token.
-    """
+    """Gives the `Authorizer` this node's admin token and, until it joins a cluster, its bootstrap token."""
 
     def __init__(self, config: Config, node: Node, authorizer: Authorizer, *, supervised: bool) -> None:
         """Writes a new admin token into the data directory. A `supervised` node instead uses its host's token, whose

@@ -86,8 +86,6 @@ class JournalFile:
 
 
 def _encode_rows(lines: Iterable[str]) -> bytes:
-    """Encodes event lines with their checksums. The result begins and ends with a newline, so that a torn write spoils
-    no neighbouring line.
-    """
+    """Encodes events with their checksums, between two newlines, so that a torn write spoils no other line."""
     rows = b"".join(b"%08x %s\n" % (crc32c(line), line) for line in map(str.encode, sorted(lines)))
     return rows and b"\n" + rows

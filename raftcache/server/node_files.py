@@ -53,9 +53,7 @@ class DiskNodeFiles:
         self._wal_config = wal_config
         self._fatal = fatal
         self._base: ClusterMetadata | None = None
-        """The base of the next patch: the metadata that this process last wrote whole. None if there is none worth
-        patching.
-        """
+        """The metadata that this process last wrote whole, or None if there is none worth patching."""
 
     @property
     def cluster(self) -> ClusterId | None:
@@ -137,9 +135,7 @@ class DiskNodeFiles:
         self._data.require_level(level)
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """Opens the write-ahead log. With `fresh`, any existing log and replica state are deleted first. Raises: what
-        `Wal.open` raises.
-        """
+        """Opens the log, and raises as `Wal.open` does. `fresh` first deletes any log and replica state."""
         if not fresh:
             wal = self._data.open_log(self._wal_config, fatal=self._fatal)
             # Delete what a crash left of removed replicas. If that fails, the next start tries again.
@@ -180,9 +176,7 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
 
 
 def had_access_control_before_quarantine(disk: Disk, home: str) -> bool:
-    """Returns whether an earlier node, whose files are quarantined in the data directory `home`, had access control on.
-    It also returns True if those files are unreadable.
-    """
+    """Returns whether a node that is quarantined in `home` had access control on, or its files are unreadable."""
     try:
         return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))
     except (Corruption, UnsupportedVersion, OSError):

@@ -81,28 +81,20 @@ from raftcache.transport.network import PeerNetwork
 from raftcache.version import BUILD, VERSION
 
 DRAIN_SECONDS = 5.0
-"""How long a stopping node tries to transfer its leaderships. A transfer takes one round trip, unless the successor
-must catch up first.
-"""
+"""How long a stopping node transfers leaderships. Each takes one round trip, unless its successor must catch up."""
 DRAIN_POLL_SECONDS = 0.02
 GIL_SWITCH_SECONDS = 0.0005
 """The interpreter's switch interval. A thread that returns from fdatasync may wait this long for the GIL. CPython's
 default of 5 ms would add as much time as a whole batch of writes takes.
 """
 HEALTH_SECONDS = 0.2
-"""How often the status of the gRPC health service is updated. That is fast compared with any probe, and cheap compared
-with a tick.
-"""
+"""How often the gRPC health status is updated: fast compared with any probe, and cheap compared with a tick."""
 SWEEP_NS = 100 * NS_PER_MS
 """How often idle LMDB databases are closed. At this rate, a thousand replicas close their files within 15 s."""
 EXIT_SECONDS_MAX = 30
-"""How long the process may take to exit after its event loop has ended, before SIGALRM kills it. It normally takes a
-tenth of a second.
-"""
+"""SIGALRM kills the process this long after its event loop has ended. An exit normally takes a tenth of a second."""
 LISTENER_GRACE_SECONDS = 5.0
-"""How long requests in flight may take when the client listeners stop. Most finish in milliseconds; some wait for a
-leader on another node.
-"""
+"""How long calls may go on when the listeners stop. Most take milliseconds; some wait for another node's leader."""
 
 ListenAddresses = Mapping[str, tuple[str, int]]
 """The (host, port) pairs on which a started node listens, by their names in `[listen]`."""
@@ -259,9 +251,7 @@ class NodeProcess:
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
-        """Returns this node as the cluster metadata should list it. `peer` is the bound address of the peer port, with
-        the real port even if the setting says 0.
-        """
+        """Returns this node as the cluster metadata should list it. `peer` is the peer port's address as bound."""
         listen, labels = self._config.listen, self._config.node
         return NodeMetadata(
             node,
@@ -543,9 +533,7 @@ def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryO
 
 
 def main_loop(process: NodeProcess) -> None:
-    """Runs a node until it stops, on uvloop if that is installed. SIGTERM and SIGINT stop it cleanly, and SIGHUP
-    reloads its certificates.
-    """
+    """Runs a node, on uvloop if that is installed. SIGTERM and SIGINT stop it, and SIGHUP reloads its certificates."""
 
     async def run() -> None:
         loop = asyncio.get_running_loop()

@@ -46,9 +46,7 @@ BACKOFF_SECONDS_MAX = 30.0
 STEADY_SECONDS = 60.0
 """A node that has served for this long is restarted with the shortest backoff again."""
 STOP_SECONDS = 50.0
-"""The time from SIGTERM to SIGKILL for the nodes. It is shorter than the stop timeout that the files in deploy/ give
-the supervisor.
-"""
+"""The time from SIGTERM to SIGKILL for the nodes. The files in deploy/ give the supervisor a longer one."""
 STALL_SECONDS = 60
 """A node whose event loop stalls for this long is killed. It equals WatchdogSec of the systemd unit."""
 SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
@@ -56,9 +54,7 @@ SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
-    """Returns the seconds to wait before a node's next restart: twice the last delay, up to a limit. The delay drops to
-    the minimum if the node has served for `STEADY_SECONDS`.
-    """
+    """Returns twice the last delay in seconds, up to a limit, or the minimum after `STEADY_SECONDS` of service."""
     if served_seconds >= STEADY_SECONDS:
         return BACKOFF_SECONDS_MIN
     return min(max(2 * last_seconds, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
@@ -134,9 +130,7 @@ class Supervisor:
         )
 
     async def run(self) -> bool:
-        """Runs the nodes until SIGTERM or SIGINT, and returns whether all ended cleanly. Raises: `RaftCacheError` that
-        says what to do.
-        """
+        """Runs the nodes until SIGTERM or SIGINT, and returns whether all ended cleanly. Raises: `RaftCacheError`."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._stop)
         loop.add_signal_handler(signal.SIGINT, self._stop)
@@ -239,9 +233,7 @@ class Supervisor:
         node.first_start_ended.set()
 
     async def _run_once(self, node: _SupervisedNode, lifeline: int) -> None:
-        """Starts one process for `node`, notes when it listens, and waits for it to exit. The pipe `lifeline` tells the
-        process when the supervisor has exited.
-        """
+        """Runs one process for `node` until it exits. The pipe `lifeline` tells it when the supervisor has exited."""
         loop = asyncio.get_running_loop()
         ours, theirs = os.pipe()
 

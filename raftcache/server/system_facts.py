@@ -46,9 +46,7 @@ class FactsCollector:
         self._certificates = certificates
 
     def on_request(self, node: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
-        """Serves `EXAMINE_NODE`: returns the node's facts, and its metrics if `with_metrics` is set. It writes nothing
-        to disk. Raises: `Unavailable`.
-        """
+        """Serves `EXAMINE_NODE`, without writing to disk. Raises: `Unavailable`."""
         engine = node.require_engine()
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())
@@ -63,9 +61,7 @@ class FactsCollector:
         return NodeExamination(facts, metrics().decode() if with_metrics else "")
 
     def collect_before_start(self) -> NodeFacts:
-        """Returns the facts while no node runs. It times a few fsyncs of a temporary file in the data directory or its
-        parent. Raises: `OSError`.
-        """
+        """Returns the facts while no node runs, and times fsyncs in or beside the data directory. Raises: `OSError`."""
         directory = Path(self._config.node.data_dir).resolve()
         if not directory.exists():
             directory = directory.parent

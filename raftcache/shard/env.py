@@ -27,9 +27,7 @@ from raftcache.storage.state.store import StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 
 OnReply = Callable[[bytes | RaftCacheError], None]
-"""The callback of an RPC. It gets the response's bytes, or an error whose `definite` says that the request was
-certainly not received.
-"""
+"""Gets an RPC's encoded response, or an error that is `definite` if the request was certainly not received."""
 
 
 class Network(Protocol):
@@ -76,9 +74,7 @@ class Network(Protocol):
         ...
 
     def is_backing_off(self, node: NodeId) -> bool:
-        """Returns whether the last attempt to reach `node` failed a moment ago, so that a request to it would be
-        refused at once.
-        """
+        """Returns whether a request to `node` would be refused at once, because an attempt has just failed."""
         ...
 
     def is_stopped(self, node: NodeId) -> bool:
@@ -167,6 +163,4 @@ class Env:
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER
     realm: str = ""
-    """The name that keeps a copy of a cluster (for staging, say) apart from the original: nodes and clients talk only
-    to nodes of their own realm. See `ids.cluster_id_in_realm`.
-    """
+    """The name that keeps a copy of a cluster apart from the original (`ids.cluster_id_in_realm`)."""

@@ -18,9 +18,7 @@ class Observer(Protocol):
         ...
 
     def wrote(self, *, entries: int, commands: int, written_bytes: int) -> None:
-        """Reports one write to the write-ahead log. `commands` counts only the commands of entries that this node
-        proposed.
-        """
+        """Reports one write to the log. `commands` counts only those that this node has proposed."""
         ...
 
     def applied(self, took_ns: int, commands: int) -> None:
@@ -32,19 +30,13 @@ class Observer(Protocol):
         ...
 
     def replicated(self, took_ns: int) -> None:
-        """Reports the time from the proposal of one entry to its commit. This is a sample: each shard times one entry
-        at a time.
-        """
+        """Reports the time from an entry's proposal to its commit. Each shard times one entry at a time."""
         ...
 
     def confirmed(self, took_ns: int) -> None:
-        """Reports how long a round of linearizable reads waited for its read index. This is a sample: each shard times
-        one round at a time.
-        """
+        """Reports how long a round of reads waited for its read index. Each shard times one round at a time."""
         ...
 
     def awaited_caches(self, took_ns: int, *, grace: bool) -> None:
-        """Reports how long a write, with its retries, waited for recalls. With `grace`, it waited for the delegations
-        of an earlier leader to run out.
-        """
+        """Reports how long a write and its retries waited for recalls or, with `grace`, for the grace period."""
         ...

@@ -63,9 +63,7 @@ class ResponseBudget:
 
 @dataclass(slots=True, eq=False)
 class Latch:
-    """A claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
-    an optimistic transaction can commit without a conflict. See `postponed_writes`.
-    """
+    """Holds back other writes to a slot, so that an optimistic transaction can commit (see `postponed_writes`)."""
 
     keys: set[bytes]
     covers_slot: bool = True
@@ -76,9 +74,7 @@ class Latch:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One client or internal operation on its way to a shard, with its deadline and its routing state. The submitter
-    sets the fields from `token` to `span`; the node sets the others.
-    """
+    """One operation on its way to a shard. The submitter sets the fields `token` to `span`, and the node the rest."""
 
     token: Any
     """Any value by which the submitter recognizes the request. The reply carries it back unchanged."""
@@ -143,9 +139,7 @@ class Request:
     written_namespace: int = NO_NAMESPACE
     """The leader sets it when it queues a write."""
     retry_until_ns: int = 0
-    """Until this time the node keeps looking for the shard's leader and retries the request by itself. Afterwards the
-    caller gets the error.
-    """
+    """Until this time the node looks for a leader and retries by itself. Afterwards the caller gets the error."""
     shard_time_ms: int = 0
     """The shard time at which a read checks keys for expiry, or 0 if it is not chosen yet.
 
@@ -174,9 +168,7 @@ def written_namespace(operation: Operation) -> int:
 
 
 AGE_UNKNOWN_MS = 0xFFFF_FFFF
-"""The age that a stale read reports if its replica has not been caught up with a leader since the node started. It
-equals 50 days, so any limit on the age rejects it.
-"""
+"""The age of a replica that has not caught up since its node started. It equals 50 days, so any limit rejects it."""
 
 
 @dataclass(slots=True)
@@ -190,9 +182,7 @@ class Reply:
     index: Index = Index(0)
     """For a write, the index of its log entry. For a read, the last index that was applied when it was served."""
     age_ms: int = 0
-    """For a stale read, the milliseconds since its replica last knew that it had every acknowledged write, or
-    `AGE_UNKNOWN_MS`.
-    """
+    """For a stale read, the time since its replica last knew that it was caught up, or `AGE_UNKNOWN_MS`."""
 
 
 class ReplySink(Protocol):

@@ -41,9 +41,7 @@ class EngineSettings:
     shards these were measured to be half of all messages.
     """
     memory_reserve_bytes: int = 256 << 20
-    """With less free memory than this, the node refuses writes and transfers its leaderships away. It still votes. See
-    `space_guard`.
-    """
+    """With less free memory, the node refuses writes and sheds its leaderships, but still votes (`space_guard`)."""
     backlog_bytes_max: int = 128 << 20
     """The most bytes of entries, of all shards, that wait in memory for a full or slow disk. Beyond it followers drop
     appends. The default is what 16 leaders may have in flight.

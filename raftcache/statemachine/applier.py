@@ -278,9 +278,7 @@ class EntryApplier:
         return None
 
     def _admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """Decides whether to apply the write with this `stamp`. Returns its session if so, and otherwise the result to
-        send instead: the cached reply of a retry, or a failure.
-        """
+        """Returns the session of `stamp` if its write is to be applied, or else its cached reply or a failure."""
         if not self._executor.is_open and shard_of_session(stamp.session) > self._shard:
             # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
             return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")

@@ -130,7 +130,6 @@ class PutRun:
 
 
 def put_run_of(puts: PutMany, first: SessionStamp | None) -> PutRun:
-    """Returns `puts` as a `PutRun` whose first put has the stamp `first`."""
     return PutRun(puts.keys, puts.values, first, puts.ttl_ms, puts.namespace)
 
 
@@ -216,10 +215,7 @@ def _encode_packed(parts: list[bytes], command: Command, flags: int, later_token
 
 
 def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
-    """Decodes the payload of a log entry, and returns its shard time in milliseconds and its commands in order.
-
-    Raises: `MalformedBytes`, or `UnsupportedVersion` if a newer release wrote the entry.
-    """
+    """Returns an entry's shard time in ms, and its commands. Raises: `MalformedBytes`, `UnsupportedVersion`."""
     try:
         if data[0] > BATCH_VERSION:
             raise newer_version_error("the batch", found=data[0], known=BATCH_VERSION)
@@ -266,11 +262,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
 
 
 def _as_flagged(command: Command, flags: int, later_tokens: bytes) -> Command | PutRun:
-    """Applies a header's `flags` to the decoded `command`. A `PutMany` with the flag `_RUN` becomes a `PutRun`, in
-    which each put has its own sequence number or token. Any other command is returned unchanged.
-
-    Raises: `MalformedBytes` if the flags are invalid for this command.
-    """
+    """Returns `command`, as a `PutRun` if it has the flag `_RUN`. Raises: `MalformedBytes` for invalid `flags`."""
     operation, stamp, token = command.operation, command.stamp, command.idempotency
     if flags == _PACKED:
         return command
@@ -293,10 +285,7 @@ def namespaces_epoch_of(data: bytes) -> int:
 
 
 def adds_data(data: bytes) -> bool:
-    """Returns whether any command in the log entry `data` may make the state larger.
-
-    A node with a full disk asks this often, so the first command's tag is checked before the whole entry is decoded.
-    """
+    """Returns whether a log entry may add data. A full node asks often, so the first tag is tried before decoding."""
     if len(data) > _COMMANDS_AT and OPERATION_BY_TAG[data[_COMMANDS_AT]].grows():
         return True
     return any(isinstance(command, PutRun) or command.operation.grows() for command in decode_batch(data)[1])
@@ -316,10 +305,7 @@ def time_of_day_of(data: bytes) -> tuple[int, int]:
 
 
 def encode_operation(operation: Operation) -> bytes:
-    """Serializes one read or write, for forwarding to another node.
-
-    Raises: `ValueError` if a number does not fit its field.
-    """
+    """Serializes a read or write for another node. Raises: `ValueError` if a number does not fit its field."""
     body, value = _operation_parts(operation)
     return body + value if value else body
 

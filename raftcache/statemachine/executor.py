@@ -70,7 +70,6 @@ class OperationExecutor:
         self.term = Term(0)
         """The term of the entry that is being applied."""
         self.is_open = False
-        """Whether the shard's phase is open."""
         self._keys = keys
         self._sessions = sessions
         self._ownership = ownership
@@ -151,9 +150,7 @@ class OperationExecutor:
         return None if self._keys.owned[slot] else self._wrong_shard(slot)
 
     def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
-        """Executes an operation with its writes buffered, and applies them if the namespace's quota allows it.
-
-        Returns the operation's result, or a `Failure` if the namespace is full.
+        """Evaluates an operation and applies its writes, or returns a `Failure` if they exceed the quota.
 
         Raises: `InvalidRequest`, `LeaseExpired` or `Fenced`, before anything is written.
         """
@@ -232,7 +229,6 @@ class OperationExecutor:
         )
 
     def _wrong_shard(self, slot: Slot) -> Failure:
-        """Returns the `Failure` for a request to a slot that this shard does not serve."""
         if not self.is_open:
             return self._not_open_failure()
         return Failure(

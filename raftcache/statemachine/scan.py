@@ -37,16 +37,11 @@ Without this limit, one page might have to skip a million expired keys that awai
 ASSEMBLED_BYTES_MAX = 4 << 20
 """The longest bitmap that a read returns as a plain value. It reads some 260 pages for that in one step."""
 SKIPPED_BYTES_MAX = 8 << 20
-"""The most bytes of records that one page of a scan verifies without returning their values. Values are skipped for
-expired keys, and in a keys-only scan.
-"""
+"""The most bytes that one page verifies without returning them, as for expired keys or `keys_only`."""
 
 
 def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
-    """Returns one page of scan results, within the limits of `operation` and of this node.
-
-    Raises: `Corruption`, `UnsupportedVersion`.
-    """
+    """Returns one page within the operation's and the node's limits. Raises: `Corruption`, `UnsupportedVersion`."""
     prefix = data_prefix(operation.namespace)
     lo, hi = operation.lo, operation.hi
     stored_lo, stored_hi = stored_range(lo, hi)
@@ -107,10 +102,7 @@ def string_bytes(entry: KeyEntry) -> int:
 
 
 def make_plain(keys: KeyTable, entry: KeyEntry, namespace: int, *, with_value: bool) -> None:
-    """Turns the `entry` of a bitmap into that of a plain value, unless it is too long or a page was lost.
-
-    Raises: as `scan` does.
-    """
+    """Turns a bitmap's `entry` into a plain value unless it is too long or lacks a page. It raises as `scan` does."""
     if with_value and string_bytes(entry) > ASSEMBLED_BYTES_MAX:
         return
     if with_value:

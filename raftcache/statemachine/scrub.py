@@ -36,9 +36,7 @@ class LiveStateCheck:
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self.is_complete = False
-        """Whether the pass has reached the last record and checked the counts. A pass that is `done` but not complete
-        has given up.
-        """
+        """Whether the pass has reached the end and checked the counts. One that is merely `done` has given up."""
         self._table = table
         self._keys_left = 2 * (table.hashes.record_count() + len(table.idempotency.index.order)) + STEP_RECORDS
         self._cursor = TABLE_DATA

@@ -64,7 +64,6 @@ class VerificationReport:
         return not self.problems
 
     def add(self, problem: str) -> None:
-        """Adds a problem to the report, unless it already has `PROBLEMS_MAX`."""
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
 

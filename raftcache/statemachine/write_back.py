@@ -125,9 +125,7 @@ class WriteBack:
         return 0 if self._missing else min(records_max, len(records.frozen) - self._unrequested_records)
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
-        """Writes records of the frozen memtable to the store for about 0.5 ms. Returns the memtable bytes freed. The
-        caller must commit the writes.
-        """
+        """Writes frozen records for about 0.5 ms, and returns the bytes freed. The caller must commit them."""
         records = self._records
         if self._is_first_step:
             records.stored.delete(STATE_KEY)

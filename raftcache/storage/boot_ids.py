@@ -87,8 +87,7 @@ class BootHistory:
         self._ended: dict[int, tuple[int, int]] = {}
         """The final WAL position and number of hard-state saves of each earlier run, by boot id and oldest first."""
         self._last = 0
-        """The boot id of the most recent run. Its final disk position is unknown until the next start recovers the WAL.
-        """
+        """The boot id of the latest run, whose final position is unknown until the next start recovers the WAL."""
         self.disowned: dict[int, None] = {}
         """The boot ids with which copies of this directory have run, oldest first. An unknown boot id in a peer's
         report normally proves this directory stale; these do not.
@@ -126,9 +125,7 @@ class BootHistory:
         self._save()
 
     def has_reached(self, seen: DiskProgress) -> bool:
-        """Returns whether this data directory has reached the boot id and disk position that a peer has `seen`. If not,
-        it is a stale copy.
-        """
+        """Returns whether this directory has reached what a peer has `seen` of it. If not, it is a stale copy."""
         boot_id, log, votes = seen
         if boot_id == self.boot_id:
             return True

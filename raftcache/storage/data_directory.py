@@ -83,9 +83,7 @@ feature level instead.
 PID_BYTES_MAX = 32
 
 _HARMLESS = frozenset({LOCK, ADMIN_TOKEN, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
-"""The names that a directory without an identity may contain: what a supervisor or an interrupted first start
-has written, and `lost+found`.
-"""
+"""What a directory without an identity may hold: `lost+found`, and files of a supervisor or a failed first start."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -136,8 +134,7 @@ class DataDirectory:
         self.quarantine_reason = ""
         """Why this start moved the directory's old files to quarantine, or empty if it did not."""
         self.damaged: list[str] = []
-        """The paths of the metadata files that were found damaged at startup, but did not keep the node from starting.
-        """
+        """The paths of the metadata files whose damage was found at the start, and did not prevent it."""
         self._disk = disk
         self._lock = lock
 
@@ -255,15 +252,11 @@ class DataDirectory:
         return self._address_book().addresses
 
     def incarnations(self) -> dict[NodeId, int]:
-        """Returns the highest incarnation seen of each other node. A node that reports a lower one runs on a restored
-        copy of its data directory.
-        """
+        """Returns the highest incarnation seen of each other node. One that reports less runs on a stale copy."""
         return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """Returns each other node's last known boot id, WAL position and number of hard-state saves, from the address
-        book. A node that now reports an earlier position runs on a stale copy of its data directory.
-        """
+        """Returns each other node's last known `DiskProgress`. One that reports less runs on a stale copy."""
         return self._address_book().progress
 
     def open_peer_progress(self) -> PeerProgressFile:
@@ -393,7 +386,6 @@ def _require_unused(disk: Disk, path: str) -> None:
 
 
 def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity) -> None:
-    """Durably writes `identity.json` and its mirror, with `DATA_FORMAT`."""
     write_mirrored(files, f"{path}/{IDENTITY}", {"format_version": DATA_FORMAT, **asdict(identity)})
 
 

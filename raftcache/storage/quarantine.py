@@ -85,10 +85,7 @@ def list_quarantined(disk: Disk, directory: str) -> list[str]:
 
 
 def discard(disk: Disk, path: str) -> None:
-    """Deletes the quarantined data directory at `path`. It is renamed first, so that a half-deleted one is never read.
-
-    Raises: `OSError`.
-    """
+    """Deletes a quarantined directory after a rename, so that no half-deleted one is read. Raises: `OSError`."""
     parent = parent_of(path)
     disk.rename(path, f"{parent}/{_LEAVING}")
     disk.fsync_directory(parent)

@@ -29,9 +29,7 @@ class LogStream(Protocol):
 
 
 class LineWriter:
-    """Queues rendered log lines and writes them to a stream from a background thread. It never raises or
-    blocks. It can serve as structlog's innermost logger.
-    """
+    """Writes lines to a stream from a thread, as structlog's innermost logger. It never raises or blocks."""
 
     __slots__ = ("_lines", "_lost_reported", "_stream", "_torn", "lost")
 
@@ -53,9 +51,7 @@ class LineWriter:
             self.lost += 1
 
     def take_lost(self) -> int:
-        """Returns how many lines were lost since the last call. It returns 0 while the queue is full, because the line
-        that reports them would be lost too.
-        """
+        """Returns how many lines were lost since the last call, or 0 while a full queue would lose that report too."""
         if self.lost == self._lost_reported or self._lines.qsize() >= LINES_WAITING_MAX:
             return 0
         lost, self._lost_reported = self.lost - self._lost_reported, self.lost
@@ -91,11 +87,7 @@ class LineWriter:
 
 
 class StandardError:
-    """A log stream that writes directly to file descriptor 2.
-
-    It avoids `sys.stderr`, because a thread that blocks while holding that object's lock would keep the interpreter
-    from exiting.
-    """
+    """Writes to file descriptor 2, because a thread that blocks with the lock of `sys.stderr` would prevent an exit."""
 
     def write(self, data: bytes) -> int:
         """Writes to the descriptor. If that is non-blocking and full, it waits for space and returns 0."""

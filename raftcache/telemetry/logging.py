@@ -31,17 +31,11 @@ from raftcache.telemetry.names import EVENTS, EventLevel
 Fields = MutableMapping[str, object]
 
 REPEATS_MAX = 5
-"""The most lines logged per `WINDOW_NS` for one event with the same shard, peer and reason. That is enough to see that
-it repeats, and how fast.
-"""
+"""The most lines in a window for one event, shard, peer and reason: enough to see that it repeats, and how fast."""
 WINDOW_NS = 10_000_000_000
-"""The window of the log's rate limit. At ten seconds, one repeating error writes 30 lines a minute, or about 10 MB a
-day.
-"""
+"""With a window of ten seconds, one repeating error writes 30 lines a minute, or about 10 MB a day."""
 REPEATING_KEYS_MAX = 1024
-"""The most distinct events that the rate limit tracks at once, at about 200 bytes each. Beyond it, the oldest is
-forgotten.
-"""
+"""The rate limit tracks this many distinct events, at about 200 bytes each, and then forgets the oldest."""
 SAFE_INTEGER = 2**53
 """The largest integer that is logged as a JSON number. Above it, a double cannot hold every integer."""
 
@@ -90,9 +84,7 @@ class EventLogger:
         return self._output.lost
 
     def event(self, name: str, **fields: object) -> None:
-        """Logs the event `name` at the level that `names.EVENTS` gives it. An unknown name is a bug, and is logged as
-        `unknown_event`.
-        """
+        """Logs an event at its level in `names.EVENTS`. An unknown `name` is a bug, and becomes `unknown_event`."""
         level, _ = EVENTS.get(name, (EventLevel.WARNING, ""))
         if name not in EVENTS:
             name, fields = "unknown_event", {"name": name, **fields}
@@ -118,11 +110,7 @@ class EventLogger:
 
     @contextmanager
     def capture_stdlib_logging(self) -> Iterator[None]:
-        """Routes the records of the standard `logging` module, and Python's warnings, into this log while the block
-        runs.
-
-        It changes the process's root logger, so use it once, at the top of the process.
-        """
+        """Routes `logging` and warnings into this log during the block. It changes the root logger, so use it once."""
         root = logging.getLogger()
         before, level_before = root.handlers[:], root.level
         handler = _StdlibHandler(self)
@@ -166,9 +154,7 @@ class _RepeatLimiter:
         self._windows: dict[tuple[object, ...], list[int]] = {}
 
     def admit(self, fields: Mapping[str, object]) -> int | None:
-        """Counts an event, and returns None if it must be suppressed. Otherwise it returns the number of repeats that
-        were suppressed since the event was last logged.
-        """
+        """Counts an event. Returns None to suppress it, or else how many were suppressed since it was last logged."""
         key = (fields["event"], *(str(fields[name]) for name in _IDENTIFYING_FIELDS if name in fields))
         now_ns = self._monotonic_ns()
         window = self._windows.get(key)

@@ -127,9 +127,7 @@ class Metrics:
         self._events[name].inc()
 
     def rpc(self, method: str, code: str, took_ns: int, count: int = 1) -> None:
-        """Records `count` finished client calls with their duration. `method` and `code` become labels, so they must
-        come from fixed sets: the service's methods and gRPC's status codes.
-        """
+        """Records `count` finished calls. `method` and `code` become labels, so they must come from fixed sets."""
         labels = (method, code)
         self._rpc_handled[labels] = self._rpc_handled.get(labels, 0) + count
         seconds = self._rpc_seconds.get(method)
@@ -326,9 +324,7 @@ ROLES = ("leader", "follower", "candidate", "pre-candidate", "learner", "stopped
 
 
 class NodeCollector:
-    """The Prometheus collector for the state of a node and its shards, peers and namespaces. It calls `sample` at each
-    scrape, on the event loop's thread.
-    """
+    """Collects the state of a node for Prometheus. It calls `sample` at each scrape, on the event loop's thread."""
 
     def __init__(self, sample: Callable[[], NodeSample], *, version: str, build: str, shard_metrics_max: int) -> None:
         self._sample = sample
@@ -405,9 +401,7 @@ def _labeled_family(metric: Metric, values: Mapping[str, float]) -> GaugeMetricF
 
 
 def new_registry(*, process: bool = True) -> CollectorRegistry:
-    """Returns a new Prometheus registry. With `process`, it includes this process's memory, CPU time, open files and
-    garbage collections.
-    """
+    """Returns a Prometheus registry. `process` adds memory, CPU time, open files and garbage collections."""
     registry = CollectorRegistry(auto_describe=False)
     if process:
         ProcessCollector(registry=registry)
@@ -416,8 +410,6 @@ def new_registry(*, process: bool = True) -> CollectorRegistry:
 
 
 def render(registry: CollectorRegistry, accept: str = "") -> tuple[str, bytes]:
-    """Returns the content type and body of `/metrics`: OpenMetrics if the `accept` header asks for it, otherwise
-    Prometheus' text format.
-    """
+    """Returns the content type and body of `/metrics`, as OpenMetrics if the `accept` header asks for that."""
     encode, content_type = choose_encoder(accept)
     return content_type, encode(registry)

@@ -8,9 +8,7 @@ from raftcache.telemetry.names import EVENTS
 
 
 class TelemetryObserver:
-    """The `Observer` of a real node, which records metrics and logs events. It is called on the event loop, once for
-    each batch or rare event.
-    """
+    """The `Observer` of a real node, which records metrics and logs events."""
 
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 

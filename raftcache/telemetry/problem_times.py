@@ -57,9 +57,7 @@ class ProblemTimes:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self.since_ms: dict[str, int] = {}
-        """Maps each current problem to its start, in milliseconds since 1970. A key is the problem's code, followed by
-        `/ID` if it concerns a peer or a shard.
-        """
+        """The Unix time at which each current problem began, by its code, with `/ID` for a peer or a shard."""
         self._wall_ms = wall_ms
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:

@@ -57,9 +57,7 @@ class PeerSample:
 
 @dataclass(slots=True)
 class NamespaceSample:
-    """One node's share of a namespace's metrics at a scrape. `bytes_max` and `keys_max` are the namespace's quota; 0
-    means no limit.
-    """
+    """One node's share of a namespace's metrics. `bytes_max` and `keys_max` are its quota, or 0 for none."""
 
     used_bytes: int = 0
     keys: int = 0

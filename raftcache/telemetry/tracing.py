@@ -73,9 +73,7 @@ class Tracer(Protocol):
         ...
 
     def start(self, name: str, *, parent: Span | None = None, traceparent: str = "") -> Span:
-        """Starts a span whose name is one of `names.SPANS`. Its parent is `parent`, or the span of another process that
-        `traceparent` names.
-        """
+        """Starts one of `names.SPANS` below `parent`, or below the span of another process in `traceparent`."""
         ...
 
     def close(self) -> None:
@@ -190,9 +188,7 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
 
 
 def _provider(processor: "SpanProcessor", attributes: Mapping[str, str]) -> "TracerProvider":
-    """Returns an OpenTelemetry tracer provider that passes its spans to `processor`. The `OTEL_*` variables choose its
-    sampler, and override the resource `attributes`.
-    """
+    """Returns a tracer provider for `processor`. `OTEL_*` variables choose its sampler, and override `attributes`."""
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider
 

@@ -23,9 +23,7 @@ Payload = bytes | memoryview
 """The bytes of a frame to decode. Decoded messages keep no reference to this buffer."""
 
 COPIED_BYTES_MAX: Final = 32 << 10
-"""The most entry data that is copied into an encoded AppendEntries. Up to this size, copying is faster than keeping
-separate buffers.
-"""
+"""Up to this much entry data is copied into an AppendEntries, which is faster than keeping separate buffers."""
 
 _VERSION: Final = bytes([SECTION.version])
 _LENGTH: Final = struct.Struct(">BI")
@@ -63,10 +61,7 @@ def encode_append(shard: ShardId, message: AppendEntries) -> list[bytes]:
 
 
 def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
-    """Returns the messages in the payload of a RAFT frame, each with its shard.
-
-    Raises: `ProtocolError` if the payload is malformed; `UnsupportedVersion` if a newer release wrote it.
-    """
+    """Returns a RAFT frame's messages with their shards. Raises: `ProtocolError`, `UnsupportedVersion`."""
     messages = SECTION.decode(payload)
     for shard, message in messages:
         if type(message) is AppendEntries:
@@ -84,7 +79,6 @@ def check_snapshot(message: InstallSnapshot) -> None:
 
 
 def _is_consecutive(message: AppendEntries) -> bool:
-    """Returns whether the entries follow `previous_index` without a gap."""
     index: int = message.previous_index
     for entry in message.entries:
         index += 1

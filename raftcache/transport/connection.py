@@ -89,14 +89,11 @@ class PeerConnection(asyncio.Protocol):
         self.closed = asyncio.Event()
         """An event that is set once the socket is closed and the owner's `on_closed` has run."""
         self.silent_rounds = 0
-        """The housekeeping rounds since the peer last sent a byte. The owner increments it, and this class resets it.
-        """
+        """The housekeeping rounds since the peer's last byte. The owner increments it, and this class resets it."""
         self._owner = owner
         self._budget = budget
         self._deferred = False
-        """Whether the handling of received frames was put off to a later event loop iteration. Reading pauses
-        meanwhile.
-        """
+        """Whether received frames wait for a later event-loop iteration. Reading pauses meanwhile."""
         self._idle_timeout_ms = idle_timeout_ms
         self._node_names = node_names
         self._transport: asyncio.Transport | None = None

@@ -34,9 +34,7 @@ configured value, which also limits a frame that arrives in fragments.
 """
 
 HELLO_FRAME_BYTES_MAX = 4096
-"""The limit of a frame's payload before the handshake. A HELLO holds only some numbers and a host name of up to 255
-bytes.
-"""
+"""The limit of a payload before the handshake. A HELLO has only some numbers and a host name of up to 255 bytes."""
 
 
 class FrameType(IntEnum):
@@ -66,9 +64,7 @@ assert all(frame_type is None or frame_type == number for number, frame_type in 
 
 
 class FrameWriter:
-    """Collects frames and joins them into one buffer for one write, copying every byte once. Call `add` for each frame,
-    then `finish` once.
-    """
+    """Joins frames into one buffer, and copies each byte once. Call `add` for each, then `finish` once."""
 
     __slots__ = ("_buffers", "_frames", "size")
 
@@ -90,9 +86,7 @@ class FrameWriter:
         self.size += HEADER_BYTES + payload_bytes
 
     def finish(self) -> bytearray:
-        """Returns all added frames as one buffer, with headers and checksums filled in. The caller must not change it,
-        because asyncio may keep a reference.
-        """
+        """Returns the complete frames in one buffer, which must not be changed, because asyncio may keep it."""
         data = bytearray().join(self._buffers)
         assert len(data) == self.size, f"frames announced {self.size} bytes and have {len(data)}"
         view = memoryview(data)

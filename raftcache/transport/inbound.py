@@ -135,9 +135,7 @@ class PeerListener:
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """Ends the links that were opened before both nodes were in the same cluster, so that the peers dial again as
-        members. Call it once this node has joined a cluster.
-        """
+        """Ends the links from before this node joined its cluster, so that the peers dial again as members."""
         for accepted in list(self._accepted):
             # The one-shot connection that told this node to join still waits for its response. It closes by itself.
             if accepted.bootstrap_only and accepted.purpose is not ConnectionPurpose.ONE_SHOT:
@@ -195,7 +193,6 @@ class PeerListener:
             self._local.handler.on_connected(node, hello.identity.address)
 
     def on_closed(self, accepted: "InboundConnection") -> None:
-        """Forgets a connection that has closed."""
         self._accepted.pop(accepted, None)
         node = accepted.node
         if node is None:
@@ -216,8 +213,7 @@ class InboundConnection:
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
         self._unconfirmed_hello: Hello | None = None
-        """The peer's HELLO while the handshake waits for its last frame (see `_on_confirmation`), and otherwise None.
-        """
+        """The peer's HELLO, only while the handshake waits for its last frame (see `_on_confirmation`)."""
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
@@ -464,9 +460,7 @@ class InboundConnection:
         self.connection.write_pending()
 
     def housekeep(self) -> None:
-        """Closes the connection if its handshake takes too long or the peer has been silent for too long. Resumes
-        reading once the unsent responses have drained to half of their limit.
-        """
+        """Enforces the timeouts, and resumes reading once the unsent responses are down to half of their limit."""
         settings, connection = self._local.settings, self.connection
         if self.node is None:
             self._handshake_rounds += 1

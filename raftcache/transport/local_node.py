@@ -50,9 +50,7 @@ Respond = Callable[[bytes | RaftCacheError], None]
 if the connection has closed meanwhile.
 """
 OnReply = Callable[[bytes | RaftCacheError], None]
-"""The callback of a request. It is called once, with the response or an error; a `definite` error means that the
-request had no effect.
-"""
+"""Called once, with a request's response or an error. After a `definite` error the request had no effect."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -113,9 +111,7 @@ class PeerHandler(Protocol):
         """Handles Raft messages that have arrived from `from_node`, each with the shard that it is for."""
 
     def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
-        """Serves an RPC request. The handler must call `respond` exactly once, now or later; otherwise the caller waits
-        until its deadline.
-        """
+        """Serves an RPC. It must call `respond` exactly once, or the caller waits until its deadline."""
         ...
 
     def on_connected(self, node: NodeId, address: Address) -> None:
@@ -209,9 +205,7 @@ class Flushable(Protocol):
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """Returns the identity that a node presents in handshakes. `realm`, the setting `node.realm`, is mixed into the
-    cluster id, so that a copy of the cluster in another realm counts as another cluster.
-    """
+    """Returns the identity that a node presents in handshakes, with its `cluster_id_in_realm`."""
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.limits.frame_bytes_max, NEWEST
@@ -237,9 +231,7 @@ class LocalNode:
     that its owner can save it.
     """
     realm: str = ""
-    """A name that is mixed into the cluster id, so that copies of a cluster in another realm cannot connect to it
-    (`ids.cluster_id_in_realm`).
-    """
+    """The name that keeps copies of a cluster from connecting to it (`ids.cluster_id_in_realm`)."""
     tls: PeerTls | None = None
     report: ReportEvent = ignore_report
     bootstrap_rpcs: frozenset[int] = frozenset()
@@ -251,9 +243,7 @@ class LocalNode:
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
     harmless_refusals: set[NodeId] = field(default_factory=set)
-    """The nodes in `refusals` whose handshake was refused through no fault of theirs: they meant to dial another node,
-    or this node was busy.
-    """
+    """The nodes in `refusals` that only meant to dial another node, or found this one busy."""
     boot_ids: OwnBootIds | None = None
     """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
     refuses links until then.
@@ -292,9 +282,7 @@ class LocalNode:
         self.record_position(node, theirs.boot_position)
 
     def record_refusal(self, node: NodeId, why: str, *, harmless: bool = False) -> None:
-        """Records that a connection from a peer that claims to be `node` was refused, and logs each new reason once. A
-        `harmless` refusal is not logged here; the peer reports it.
-        """
+        """Records why a peer that claims to be `node` was refused. Each new reason is logged, unless `harmless`."""
         if harmless:
             self.harmless_refusals.add(node)
         else:
@@ -305,9 +293,7 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
-        """Records the boot id of `node`, and how much of its log and votes it has synced to disk. The recorded position
-        never decreases while the boot id stays the same.
-        """
+        """Records the boot id and the durable position of `node`, which never decreases under one boot id."""
         if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
             self.last_seen[node] = (

@@ -68,9 +68,7 @@ class PeerNetwork:
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """Creates the network without opening a socket. If this node belongs to a cluster, it refuses links until
-        `enable_membership` is called.
-        """
+        """Opens no socket yet. A node of a cluster refuses links until `enable_membership` is called."""
         self._local = local
         self._address_of = address_of
         self._links: dict[NodeId, OutboundLink] = {}
@@ -81,10 +79,7 @@ class PeerNetwork:
         self._housekeeping: asyncio.TimerHandle | None = None
 
     async def start(self, tasks: asyncio.TaskGroup) -> Address:
-        """Starts listening and housekeeping, and returns the bound address. Port 0 selects a free port.
-
-        Raises: `ConfigError` if the address cannot be resolved; `OSError` if it cannot be bound.
-        """
+        """Starts housekeeping, and listens as `PeerListener.start` does. Raises: `ConfigError`, `OSError`."""
         self._local.tasks = tasks
         bound = await self._listener.start()
         if self._local.settings.advertise is None:
@@ -123,9 +118,7 @@ class PeerNetwork:
     # --- Called by the engine -----------------------------------------------------------------------------------------
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
-        """Queues a Raft message for `node` until the next `flush`. If the queue is full or the node unreachable, the
-        message is dropped and counted.
-        """
+        """Queues a Raft message until `flush`, or drops and counts it if the queue is full or `node` unreachable."""
         link = self._links.get(node)
         if link is None:
             link = self._create_link(node)
@@ -150,9 +143,7 @@ class PeerNetwork:
     def request_address(
         self, address: Address, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
     ) -> None:
-        """Sends an RPC request to whichever node listens at `address`, on a connection of its own. Init and join use
-        it, before node ids are known. `on_reply` is called once, later, with the response or an error.
-        """
+        """Like `request`, over a one-shot link to `address`. Init and join use it, before node ids are known."""
         link = OutboundLink(self._local, ANY_NODE, lambda: address, on_idle=lambda: self._end_one_shot(link))
         if len(self._one_shot_links) >= ONE_SHOT_LINKS_MAX:
             link.close("too many requests by address are in flight")
@@ -235,9 +226,7 @@ class PeerNetwork:
         self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Dials each of `nodes` whose link is idle. The peer thus learns this node's boot id, and can refuse a stale
-        copy of this data directory.
-        """
+        """Dials the idle links to `nodes`, so that they learn this node's boot id and can refuse a stale copy."""
         for node in nodes:
             link = self._links.get(node) or self._create_link(node)
             if link.state is LinkState.IDLE:
@@ -266,7 +255,6 @@ class PeerNetwork:
         return link
 
     def _end_one_shot(self, link: OutboundLink) -> None:
-        """Closes and forgets a one-shot link whose request has ended."""
         link.close("the one-shot request has ended")
         self._one_shot_links.discard(link)
 

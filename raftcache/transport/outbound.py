@@ -83,10 +83,7 @@ class LinkState(IntEnum):
 
 
 class OutboundLink:
-    """A link: the connection that this node dials to one peer, with its send queues and its requests in flight.
-
-    With `node` set to `ANY_NODE` it is a one-shot link, which carries one request to whichever node has the address.
-    """
+    """The link to one peer. With `ANY_NODE` it carries one request, to whichever node has the address."""
 
     def __init__(
         self,
@@ -501,9 +498,7 @@ class OutboundLink:
         )
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
-        """Handles the end of the connection. During the handshake, the dial fails. After it, the link starts its
-        backoff, and reports the peer as disconnected.
-        """
+        """Fails the dial or, after the handshake, starts the backoff and reports the peer as disconnected."""
         if connection is not self._connection:
             return
         handshake = self._handshake

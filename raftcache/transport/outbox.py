@@ -67,9 +67,7 @@ class RpcFrame:
 
 
 class Outbox:
-    """The three send queues of one peer connection: *urgent* for heartbeats, votes, acknowledgements and pings, *RPC*
-    for requests and responses, and *bulk* for AppendEntries.
-    """
+    """The three send queues of one peer connection: urgent, RPC and bulk."""
 
     __slots__ = (
         "_bulk",
@@ -111,9 +109,7 @@ class Outbox:
         self.frame_bytes_max = FRAME_BYTES_MAX
         """The largest frame payload that both ends accept, as the handshake found. Larger messages are refused."""
         self.messages_too_large = 0
-        """The number of Raft messages dropped because they do not fit into a frame. Raft would resend them for ever, so
-        the link reports them.
-        """
+        """The messages dropped for exceeding a frame. Raft would resend them for ever, so the link reports them."""
 
     # --- In -----------------------------------------------------------------------------------------------------------
 
@@ -151,9 +147,7 @@ class Outbox:
         return True
 
     def add_control(self, frame_type: FrameType, payload: bytes) -> None:
-        """Queues a control frame, such as PING, ahead of all messages. A DURABLE frame reports how much this node has
-        synced to disk, so only the newest one stays queued.
-        """
+        """Queues a control frame, such as PING, ahead of all messages. A DURABLE frame replaces an older one."""
         if self._control and frame_type is FrameType.DURABLE:
             self._control = [each for each in self._control if each[0] is not frame_type]
         self._control.append((frame_type, payload))

@@ -41,9 +41,7 @@ URGENT_RPCS = frozenset(range(224, 240))
 link. They must be safe to repeat, because a GOODBYE may fail one that was served.
 """
 RESPONSE_BYTES_MAX = 128 << 20
-"""The maximum size of one response, all its frames together. It is twice the largest scan page that can be configured
-(`limits.scan_bytes_max`).
-"""
+"""The limit for all frames of a response is twice the largest possible scan page (`limits.scan_bytes_max`)."""
 
 
 class ResponseStatus(IntEnum):
@@ -83,7 +81,6 @@ def decode_request(payload: Payload) -> tuple[int, int, bytes]:
 
 
 def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> RpcFrame:
-    """Returns the RESPONSE frame that answers a peer's request `request_id` with `status` and `payload`."""
     return RpcFrame(FrameType.RESPONSE, [_RESPONSE.pack(request_id, status), payload])
 
 
@@ -112,7 +109,6 @@ def decode_error(body: bytes) -> RaftCacheError:
 
 
 def encode_goodbye(last_request_id: int) -> bytes:
-    """Returns the payload of a GOODBYE frame."""
     return _GOODBYE.pack(last_request_id)
 
 
@@ -235,9 +231,7 @@ class InFlightRequests:
                 )
 
     def fail_unsent(self, why: str) -> None:
-        """Fails the requests that are not yet written to the socket, because this node is closing the link. The others
-        may still get responses.
-        """
+        """Fails the unsent requests, because the link is closing. The others may still get responses."""
         for number, request in list(self._waiting.items()):
             if not request.frame.sent:
                 del self._waiting[number]

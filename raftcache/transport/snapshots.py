@@ -85,9 +85,7 @@ class SnapshotSink(Protocol):
         ...
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether the disk lags so far that the transfer should pause. If so, `resume` is called when it may
-        continue.
-        """
+        """Returns whether the transfer should pause for the disk. If so, `resume` is called when it may go on."""
         ...
 
     def finish(self, done: Callable[[bool], None]) -> None:
@@ -103,10 +101,7 @@ class BeginSnapshot(Protocol):
     """The function that the transport calls when a snapshot starts to arrive, to get the sink for its chunks."""
 
     def __call__(self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> SnapshotSink:
-        """Returns the sink for an incoming snapshot.
-
-        Raises: `RaftCacheError` to refuse the snapshot. The error's text is passed on to the sender.
-        """
+        """Returns the sink for a snapshot, or refuses it with a `RaftCacheError`, whose text goes to the sender."""
         ...
 
 
@@ -197,10 +192,7 @@ class SnapshotReceiver:
                 self._on_end(payload)
 
     def _on_begin(self, payload: bytes) -> None:
-        """Handles SNAPSHOT_BEGIN: gets a sink from the node, or tells the sender why the node refuses the snapshot.
-
-        Raises: `ProtocolError` for a second snapshot on this connection.
-        """
+        """Gets a sink from the node, or passes its refusal on. Raises: `ProtocolError` for a second snapshot."""
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
         begin = SNAPSHOT_BEGIN.decode(payload)
@@ -219,10 +211,7 @@ class SnapshotReceiver:
         return self._sink
 
     def _on_chunk(self, chunk: bytes) -> None:
-        """Stores a chunk, and pauses reading while the disk lags.
-
-        Raises: `ProtocolError` if the snapshot exceeds its announced size.
-        """
+        """Stores a chunk, and pauses while the disk lags. Raises: `ProtocolError` beyond the announced size."""
         sink = self._require_sink()
         self._bytes_left -= len(chunk)
         if self._bytes_left < 0:
@@ -276,9 +265,7 @@ class SnapshotReceiver:
             sink.abort()
 
     def timeout_ms(self, settings: PeerSettings) -> int:
-        """Returns how long the sender may be silent before the connection is closed. That is longer during
-        verification, when the sender has nothing to send.
-        """
+        """Returns how long the sender may be silent, which is longer while it waits for the verification."""
         return _verify_ms(settings, self._size) if self._verifying else settings.snapshot_stall_ms
 
 
@@ -474,9 +461,7 @@ def _check_handshake_frame(local: LocalNode, node: NodeId, frame_type: FrameType
 
 
 async def _await_result(frames: _FrameReader) -> None:
-    """Waits for the receiver's verdict on a snapshot. Raises: `Unavailable` if it refused the snapshot; `ProtocolError`
-    if another frame arrives.
-    """
+    """Waits for the receiver's verdict. Raises: `Unavailable` for a refusal; `ProtocolError` for another frame."""
     frame_type, payload = await frames.next_frame()
     if frame_type is not FrameType.SNAPSHOT_RESULT or not payload:
         raise ProtocolError(f"a {frame_type.name} frame came where the result of a snapshot was expected")
@@ -521,9 +506,7 @@ async def _send_chunks(
 
 
 async def _await_uninterrupted(future: "asyncio.Future[T]") -> T:
-    """Returns the result of `future`. If the caller is cancelled, it still waits for the future before it passes the
-    cancellation on.
-    """
+    """Returns the result of `future`, and passes a cancellation on only when that has ended."""
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:

@@ -70,14 +70,11 @@ class DiskBudget:
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
     def emptiest(self, nodes: list[NodeId]) -> NodeId | None:
-        """Returns the one of `nodes` that has the most disk space left, or None if `nodes` is empty. A replica that
-        does not fit there fits on none of them.
-        """
+        """Returns the one of `nodes` that has the most disk space left, or None if there are none."""
         unreported = [node for node in nodes if node not in self._space.free_bytes]
         return unreported[0] if unreported else max(nodes, key=self.left_bytes, default=None)
 
     def reserve(self, shard: ShardId, node: NodeId) -> None:
-        """Reserves disk space for one replica of the shard on the node's host."""
         host = self._metadata.nodes[node].host_key
         self._reserved_bytes[host] = self._reserved_bytes.get(host, 0) + self._space.needed_bytes(shard)
 

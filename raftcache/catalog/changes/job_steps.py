@@ -165,9 +165,7 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 def _with_job_for_change(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
 ) -> ClusterMetadata:
-    """Adds a job for a membership change that has none, so that operators can see and cancel it. A change has no job if
-    the shard's leader began it on its own, to replace a missing replica.
-    """
+    """Adds a job for a change that the shard's leader began on its own, so that operators can see and cancel it."""
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in metadata.jobs or not ends:
         return metadata
@@ -236,9 +234,7 @@ class JobStepper:
         self._conditions = conditions
         self._moves_left = metadata.settings.jobs_moves_max
         self._healing_slot_free = self._moves_left > 0
-        """Whether the extra move reserved for healing is still available. It lets one replica move off a dead node even
-        when the limit on concurrent moves is reached.
-        """
+        """Whether one replica may still move off a dead node beyond the limit on concurrent moves."""
         self._localities = {node.node: node.locality for node in metadata.nodes.values()}
         self._eligible_nodes = [
             node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
@@ -249,9 +245,7 @@ class JobStepper:
         self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
         """The eligible node with the most disk space left, or None if no node is eligible."""
         self._shards_by_node: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
-        """The shards with a replica on each node. It is computed once for all jobs, because replacing a host makes one
-        job per node.
-        """
+        """The shards on each node. All jobs share it, because replacing a host makes one job per node."""
         for shard in metadata.shards.values():
             for placed in shard.replicas:
                 self._shards_by_node[placed.node].append(shard.shard)

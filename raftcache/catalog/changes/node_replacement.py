@@ -59,9 +59,7 @@ def replace_host(
 
 
 def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
-    """Raises `PreconditionFailed` if `found`, which is to replace another node, is already a member with replicas. The
-    operator has then probably given a wrong address.
-    """
+    """Raises `PreconditionFailed` if the successor `found` already has replicas, which suggests a wrong address."""
     node = found.entry.node
     held = [shard.shard for shard in metadata.shards_on((node,))]
     if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):
@@ -132,7 +130,6 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 
 
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
-    """Returns the open node replacements that are not being cancelled."""
     return [
         (job, job.spec)
         for job in metadata.open_jobs()
@@ -168,9 +165,7 @@ def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
 
 
 def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
-    """Returns whether the node `found` may replace the member `listed` without an operator. `found` has answered at
-    that member's address, for example after a restart with an empty disk.
-    """
+    """Returns whether `found`, which answers at the address of `listed`, may replace it without an operator."""
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)
     # A node that is being replaced may return, for example if its disk was not mounted for a while.

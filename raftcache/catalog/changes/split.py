@@ -140,7 +140,6 @@ def listed_split(metadata: ClusterMetadata, parent: ShardId, first_child: ShardI
 def with_split_progress(
     metadata: ClusterMetadata, *, parent: ShardId, first_child: ShardId, percent: int, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the job of a split showing that `percent` of the records have been copied."""
     split = listed_split(metadata, parent, first_child)
     if split is None or split.cancelled or percent <= (job := metadata.jobs[split.id]).done:
         return metadata

@@ -111,13 +111,11 @@ def _prefix_cell(prefix: bytes) -> str:
 
 
 def rights_text(rights: auth_pb2.Rights) -> str:
-    """Returns rights as a table, or a phrase if there are none."""
     rows = rights_rows(rights)
     return table(("MAY", "IN", "PREFIX"), rows) if rows else "no rights"
 
 
 def rights_document(rights: auth_pb2.Rights) -> Document:
-    """Returns rights as a JSON document."""
     return as_document(
         rights,
         keys=[as_document(grant, prefix=bytes_document(grant.prefix)) for grant in rights.keys],

@@ -96,7 +96,6 @@ def status(target: Target, output: str) -> None:
 
 
 def _node_row(node: NodeAuthStatus) -> tuple[str, str, str, str]:
-    """Returns the line of one node in the table of `raftcache auth status`."""
     if not node.alive:
         return node.name, "-", "-", "does not respond"
     notes = ["auth.required"] * node.required + [

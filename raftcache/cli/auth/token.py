@@ -93,7 +93,6 @@ def list_(user: str, target: Target, output: str) -> None:
 
 
 def tokens_text(tokens: list[Token]) -> str:
-    """Returns a table with one line for each token, by user and time of expiry."""
     rows = [
         (each.id, each.user, format_timestamp(each.created_ms), format_timestamp(each.expires_ms), each.description)
         for each in sorted(tokens, key=lambda each: (each.user, each.expires_ms))

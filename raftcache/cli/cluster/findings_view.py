@@ -36,9 +36,7 @@ def _group_key(finding: admin_pb2.Finding, names: dict[int, str]) -> tuple[int, 
 
 
 def _format_groups(groups: Iterable[list[admin_pb2.Finding]], names: dict[int, str]) -> Iterator[str]:
-    """Yields the text of each group of equal findings. It shows only a few groups of each kind (`code`), so that a
-    frequent problem does not push a rare one off the screen.
-    """
+    """Yields the text of a few groups of each `code`, so that a frequent problem does not hide a rare one."""
     counts = Counter[str]()
     for group in groups:
         counts[group[0].code] += 1

@@ -143,7 +143,6 @@ def _with_first_admin(
 
 
 def _signs_in(target: Target) -> bool:
-    """Returns whether the node at `target` accepts the credentials in `target`."""
     # A node without a cluster cannot check a password, and reports that it is unavailable.
     with suppress(Unauthenticated, Unavailable, CliError), AdminClient(target) as admin:
         admin.read(auth_pb2.WhoAmIRequest())

@@ -31,7 +31,6 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
 
 
 def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
-    """Returns a table with one line for each job."""
     rows = [
         (
             job.id,
@@ -68,7 +67,6 @@ def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
 
 
 def job_document(job: admin_pb2.Job) -> Document:
-    """Returns a job as a JSON document."""
     return as_document(
         job,
         nullable=("user", "reason", "key", "note"),

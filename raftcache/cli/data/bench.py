@@ -204,7 +204,6 @@ async def _measure(client: AsyncClient, load: BenchWorkload) -> BenchResult:
 async def _run_one_operation(
     client: AsyncClient, load: BenchWorkload, measured: BenchResult, random_source: random.Random, clock: Any
 ) -> None:
-    """Reads or writes one random key. Adds its latency to `measured`, or the reason of its error."""
     key = load.key(random_source.randrange(load.keys))
     reads = random_source.random() < load.read_ratio
     started_ns = clock.monotonic_ns()
@@ -223,7 +222,6 @@ async def _run_one_operation(
 
 
 def report_document(load: BenchWorkload, measured: BenchResult) -> Document:
-    """Returns the results of a benchmark run as a JSON document."""
     total = measured.reads.merged(measured.writes)
     return {
         "clients": load.clients,

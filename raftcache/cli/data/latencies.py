@@ -15,7 +15,6 @@ class LatencyHistogram:
         self.max_ns = 0
 
     def add(self, latency_ns: int) -> None:
-        """Records one latency."""
         bucket = _bucket_of(latency_ns)
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         self.count += 1
@@ -42,15 +41,12 @@ class LatencyHistogram:
 
 
 def _bucket_of(latency_ns: int) -> int:
-    """Returns the number of a latency's bucket. Like a float, the number consists of the latency's binary exponent and
-    leading bits, so buckets sort by latency.
-    """
+    """Returns a latency's bucket: its binary exponent and leading bits, so that buckets sort by latency."""
     assert latency_ns >= 0, latency_ns
     shift = max(0, latency_ns.bit_length() - SUB_BUCKET_BITS - 1)
     return (shift << (SUB_BUCKET_BITS + 1)) | (latency_ns >> shift)
 
 
 def _bucket_max_ns(bucket: int) -> int:
-    """Returns the largest latency that falls into `bucket`."""
     shift, leading = bucket >> (SUB_BUCKET_BITS + 1), bucket & ((2 << SUB_BUCKET_BITS) - 1)
     return ((leading + 1) << shift) - 1

@@ -21,9 +21,7 @@ def delete_range(
     everything: bool,
     yes: bool,
 ) -> None:
-    """Deletes the keys that the options select, and prints how many. Without `yes`, it first counts them and asks for
-    confirmation.
-    """
+    """Deletes the keys that the options select, after a confirmation unless `yes` is set, and prints how many."""
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
         raise click.UsageError("give either --prefix, or --from and --to, or --all; none of them may be empty")

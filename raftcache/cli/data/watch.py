@@ -87,7 +87,6 @@ def _print_position(position: str, output: str) -> None:
 
 
 def _print_event_line(event: Event) -> None:
-    """Prints an event's kind, key, value and previous value, with tabs between them."""
     values = ["" if entry is None else printable_value(entry) for entry in (event.entry, event.previous)]
     click.echo("\t".join([event.kind, printable(event.key), *values]).rstrip("\t"))
 

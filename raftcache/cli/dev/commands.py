@@ -495,7 +495,6 @@ def _pid_text(node: DevNode) -> str:
 
 
 def _cluster_document(cluster: DevCluster) -> dict[str, object]:
-    """Returns a development cluster as a JSON document."""
     return {
         "tag": cluster.tag,
         "data_dir": str(cluster.directory),

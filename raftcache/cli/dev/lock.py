@@ -14,9 +14,7 @@ from raftcache.cli.toolkit.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 LOCK_SECONDS = 90.0
-"""Timeout for getting the lock. Starting a cluster takes less time, so a command that holds it longer is probably
-stuck.
-"""
+"""The timeout for getting the lock. A cluster starts sooner, so a command that holds it longer is probably stuck."""
 LOCK_POLL_SECONDS = 0.05
 
 

@@ -50,9 +50,7 @@ class ExaminedNode:
     facts: NodeFacts
     node: str = ""
     offset_ms: tuple[int, int] = (0, 0)
-    """Lower and upper bounds on how far the node's clock is ahead of this machine's. The bounds differ by the
-    round-trip time.
-    """
+    """Bounds on how far the node's clock is ahead of this machine's. They differ by the round-trip time."""
 
 
 @dataclass(slots=True)

@@ -73,7 +73,6 @@ def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
 
 
 def _report_text(found: "DataDirectoryCheck") -> str:
-    """Returns the report on one data directory as text."""
     rows = [
         [
             "?" if each.shard is None else each.shard,

@@ -160,7 +160,6 @@ class AdminClient:
         return widest
 
     def jobs(self, *, ended: bool) -> list[admin_pb2.Job]:
-        """Returns the open jobs, or with `ended` those that have ended."""
         return list(self._read_metadata(admin_pb2.ListJobsRequest(ended=ended)).jobs)
 
     def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:

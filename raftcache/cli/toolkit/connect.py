@@ -89,9 +89,7 @@ def close_shell_clients() -> None:
 
 
 def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Returns the keys that begin with `incomplete`, for shell completion. Returns none if the argument is not a key,
-    or the cluster does not respond at once.
-    """
+    """Returns the shell completions of a key, or none if the cluster does not respond at once."""
 
     if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
         return []

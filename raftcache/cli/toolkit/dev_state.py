@@ -46,7 +46,6 @@ class DevNode:
 
     @property
     def state(self) -> str:
-        """The present state of the node's process: `running`, `paused` or `dead`."""
         if self.process is None or not is_alive(self.process):
             return "dead"
         return "paused" if is_paused(self.process) else "running"
@@ -84,7 +83,6 @@ class DevCluster:
         return self.directory / "admin.password"
 
     def log(self, node: DevNode) -> Path:
-        """Returns the path of a node's log file."""
         return self.node_directory(node) / "log.jsonl"
 
     def node(self, text: str) -> DevNode:
@@ -131,7 +129,6 @@ def load(tag: str) -> DevCluster | None:
 
 
 def save(cluster: DevCluster) -> None:
-    """Writes the state file of a development cluster."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(directory / f"{cluster.tag}.json", json.dumps(_encode(cluster), indent=1))
@@ -155,10 +152,7 @@ def save_layout(cluster: DevCluster) -> None:
 
 
 def load_layout(directory: Path) -> DevCluster | None:
-    """Returns the development cluster that is saved in a data directory, or None.
-
-    Raises: `CliError` if its file is unreadable.
-    """
+    """Returns the cluster that is saved in a data directory, or None. Raises: `CliError` if that is unreadable."""
     return _read(directory / DATA_FILE, "name another --data-dir")
 
 

@@ -12,10 +12,7 @@ DEFAULT_ORIGIN = "the default address"
 
 
 def find_default_endpoints() -> tuple[tuple[str, ...], str]:
-    """Returns the default endpoints, and a phrase that says where they come from.
-
-    Raises: `UsageError` if several development clusters could be meant.
-    """
+    """Returns the default endpoints and their origin. Raises: `UsageError` if several clusters could be meant."""
     clusters = {cluster.tag: cluster for cluster in running_clusters()}
     if len(clusters) > 1 and DEFAULT_TAG not in clusters:
         raise click.UsageError(

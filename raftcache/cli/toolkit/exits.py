@@ -45,7 +45,6 @@ class CliError(Exception):
         self.hint = hint
 
     def show(self) -> None:
-        """Prints the message and the hint to standard error."""
         lines = [f"raftcache: {self.message}", *(f"  {line}" for line in self.hint.splitlines())]
         click.echo("\n".join(lines), err=True)
 

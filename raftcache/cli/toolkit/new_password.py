@@ -26,13 +26,10 @@ class PasswordSource:
 
     @property
     def is_given(self) -> bool:
-        """Whether an option has named a source."""
         return self.generate or self.file is not None
 
     def read(self, user: str) -> bytes:
-        """Returns the new password of `user`. Raises: `UsageError` if there is none; `InvalidRequest` if no node would
-        accept it.
-        """
+        """Returns the new password. Raises: `UsageError` if there is none; `InvalidRequest` if it is invalid."""
         if self.generate:
             # Hexadecimal digits need no escaping in a URL or a shell.
             return secrets.token_hex(20).encode()
@@ -86,10 +83,7 @@ def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]]
 
 
 def require_private_connection(target: targets.Target) -> None:
-    """Checks that a new password or token may be sent to the endpoints of `target`.
-
-    Raises: `ConfigError` if it would travel to another machine without TLS, and the user has not allowed that.
-    """
+    """Raises `ConfigError` if a secret for `target` would leave this machine without TLS, unless that is allowed."""
     credentials = Credentials("any", "any")
     ClientOptions(
         endpoints=target.endpoints, tls=target.tls, credentials=credentials, allow_plaintext=target.allow_plaintext

@@ -146,9 +146,7 @@ def target_options(function: Decorated) -> Decorated:
 
 
 def connection_options(function: Decorated) -> Decorated:
-    """Adds the options for the cluster, timeout, TLS and credentials to a command, which gets each as its own parameter
-    (`TARGET_PARAMETERS`).
-    """
+    """Adds the options for the cluster, timeout, TLS and credentials, which a command gets as `TARGET_PARAMETERS`."""
     path = click.Path(dir_okay=False)
     decorators = (
         click.option(
@@ -239,9 +237,7 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class TextCommand(click.Command):
-    """A command whose arguments are arbitrary text. If an argument is mistaken for an option, the error message
-    suggests writing `--` before it.
-    """
+    """A command whose arguments are arbitrary text. If one is mistaken for an option, the error suggests `--`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:

@@ -56,9 +56,7 @@ def write_json(schema: str, document: Document) -> None:
 
 
 def output_is_unicode() -> bool:
-    """Returns whether standard output can encode every character. If not, data must be escaped, because unsupported
-    characters are printed as question marks.
-    """
+    """Returns whether standard output can encode every character. Otherwise it prints some as question marks."""
     return (getattr(sys.stdout, "encoding", None) or "utf-8").lower().startswith("utf")
 
 

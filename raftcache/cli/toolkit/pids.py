@@ -82,9 +82,7 @@ def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -
 
 
 def set_paused(process: ProcessIdentity, paused: bool) -> bool:
-    """Pauses or resumes a process, and waits until that has taken effect. Returns False if it has exited. Raises:
-    `PermissionError`.
-    """
+    """Pauses or resumes a process, and waits for that. Returns False if it has exited. Raises: `PermissionError`."""
     if not send_signal(process, signal.SIGSTOP if paused else signal.SIGCONT):
         return False
     clock = SystemClock()
@@ -118,9 +116,7 @@ def _read_status(pid: int) -> tuple[str, str] | None:
 
 
 def _kernel_boot_id() -> str:
-    """Returns Linux's id of the current boot, or "" if unreadable. A process's start time is meaningful only within one
-    boot.
-    """
+    """Returns Linux's id of the current boot, from which start times count, or "" if it is unreadable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

@@ -48,9 +48,7 @@ class Profiles:
         return self.by_name[name]
 
     def name_for(self, endpoints: tuple[str, ...]) -> str:
-        """Returns the name of the profile that lists all `endpoints`, preferring the current one. Returns "" if there
-        is none, or the choice is ambiguous.
-        """
+        """Returns the current profile if it lists all `endpoints`, else the only one that does, or else ""."""
         names = [name for name, profile in self.by_name.items() if set(endpoints) <= set(profile.endpoints)]
         return self.current if self.current in names else names[0] if len(names) == 1 else ""
 

@@ -37,7 +37,6 @@ class TransferProgress:
                 pool.shutdown(cancel_futures=True)
 
     def expect_more(self, *, records: int) -> None:
-        """Adds `records` to the expected total."""
         with self._lock:
             self._bar.length = (self._bar.length or 0) + records
 

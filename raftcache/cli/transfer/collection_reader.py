@@ -132,9 +132,7 @@ def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[lis
 
 
 def _id_after(entry_id: bytes) -> bytes | None:
-    """Returns the lowest possible stream id above `entry_id`, or None if there is none. It is needed because Redis
-    before 6.2 has no exclusive ranges.
-    """
+    """Returns the stream id after `entry_id`, if there is one, because Redis before 6.2 has no exclusive ranges."""
     time, sequence = split_id(entry_id)
     if sequence < UINT64_MAX:
         return b"%d-%d" % (time, sequence + 1)

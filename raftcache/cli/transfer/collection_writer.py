@@ -73,7 +73,6 @@ class KeyTtl:
     since_ns: int = field(default_factory=SystemClock().monotonic_ns)
 
     def left_now_ms(self) -> int | None:
-        """Returns what remains of `left_ms`."""
         return (
             None if self.left_ms is None else self.left_ms - (SystemClock().monotonic_ns() - self.since_ns) // NS_PER_MS
         )

@@ -111,9 +111,7 @@ def _has_changed(admin: AdminClient, name: str, version: str) -> bool:
 
 
 def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:
-    """Copies all keys of the namespace of `source` into that of `temporary`. Raises: `CliError` if a key
-    has a lease, or the copy does not fit.
-    """
+    """Copies all keys from `source` to `temporary`. Raises: `CliError` if one has a lease, or they do not fit."""
     with open_client(source) as reader, open_client(temporary) as writer:
         clock = ClusterClock(writer)
         clock.now_ms()

@@ -12,7 +12,6 @@ from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
 
 
 def is_database(namespace: str) -> bool:
-    """Returns whether `namespace` is the name of one of the 16 Redis databases."""
     return re.fullmatch(r"redis-([0-9]|1[0-5])", namespace) is not None
 
 

@@ -137,10 +137,7 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
 
 
 def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: bool) -> None:
-    """Writes the keys in a file of JSON lines into the cluster, skips those that have expired, and prints both counts.
-
-    Raises: `CliError` that names the first line or key that fails.
-    """
+    """Runs an `Importer` on a file, and prints its counts. Raises: `CliError` for the first line or key that fails."""
     changed = _ChangedCollections()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:

@@ -21,9 +21,7 @@ group.
 
 
 class Exporter:
-    """Reads the keys of one namespace in order, and counts them.
-    `now_ms` returns the time in milliseconds since 1970.
-    """
+    """Reads the keys of one namespace in order, and counts them. `now_ms` returns the Unix time."""
 
     def __init__(self, client: Client, commands: NamespaceCommands, now_ms: Callable[[], int]) -> None:
         self.exported = 0
@@ -85,9 +83,7 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs read-only Redis commands, and returns their replies. If the commands together exceed a limit, every
-        reply is an `ErrorReply` that says so.
-        """
+        """Runs read-only commands. If they exceed a limit together, every reply is an `ErrorReply`."""
         try:
             return self._commands.read(commands)
         except InvalidRequest as error:

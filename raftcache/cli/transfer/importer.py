@@ -28,9 +28,7 @@ _PARTLY_IMPORTED = "the lines before it are imported, and perhaps some after it"
 
 
 class ClusterClock:
-    """Tells the time by the cluster's wall clock, because the local one may be wrong. Its first use writes and deletes
-    a key.
-    """
+    """The cluster's wall clock, because the local one may be wrong. Its first use writes and deletes a key."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -142,9 +140,7 @@ class Importer:
         self._values.write(line.key, content, ttl=ttl)
 
     def _check_order(self, part: CollectionPart | None) -> None:
-        """Raises `ValueError` if a part of a collection is missing between the previous line and this one. `part` is
-        this line's part, or None for a plain value.
-        """
+        """Raises `ValueError` if a part of a collection is missing before `part`, which is None for a plain value."""
         previous = self._previous
         if previous is None:
             if part is not None and part.number:
@@ -162,9 +158,7 @@ class Importer:
         self._recent.clear()
 
     def _raise_value_failure(self, key: bytes, error: RaftCacheError) -> NoReturn:
-        """Raises the `CliError` for a plain value whose write has failed. It first sends the buffered collections, so
-        that all earlier lines are imported.
-        """
+        """Raises the `CliError` for a failed plain value, after importing the collections of all earlier lines."""
         self._collections.flush()
         number, size = self._recent[key]
         if isinstance(error, TOO_LARGE):
@@ -178,6 +172,5 @@ class Importer:
 
 
 def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:
-    """Raises the `CliError` for a collection that the cluster has refused with `error`."""
     hint = "that key is unchanged; some other lines are imported, and the import may be repeated"
     raise CliError(f"key {printable(key[:80])}: {error.message}", code=to_cli_error(error).code, hint=hint) from error

@@ -96,11 +96,7 @@ class KeyTemplate:
         self._parts = list(_FORMATTER.parse(text))
 
     def check_lossless(self) -> None:
-        """Checks that the template does not print different arguments alike, which would make them share a cache key.
-
-        Raises: `TypeError` if a field has a format specification such as `{price:.2f}`, which may round or cut its
-        value.
-        """
+        """Raises `TypeError` for a field such as `{price:.2f}`, which would give different arguments one key."""
         for _, field, specification, _ in self._parts:
             if specification:
                 raise TypeError(
@@ -170,9 +166,7 @@ def _field(field: str, arguments: Mapping[str, Any]) -> Any:
 
 
 def _field_text(value: Any, conversion: str | None) -> str:
-    """Formats the value of a template field for a cache key. Containers get a canonical form, because a set prints in a
-    different order in each process.
-    """
+    """Formats a template's field. Containers get a canonical form, because a set's order differs by process."""
     if isinstance(value, _CONTAINERS):
         return canonical_text(value, sort_dicts=True)
     return format(_FORMATTER.convert_field(value, conversion))

@@ -76,8 +76,7 @@ _HEADER = Struct(">16s16sd?")
 `stale_ttl` in seconds, and whether the result is None. The encoded value follows.
 """
 _FORMAT = b"raftcache memo 3"
-"""The version of the storage format. It is part of each result's fingerprint, so results in another format are misses.
-"""
+"""The version of the storage format. It is part of the fingerprint, so results in another format are misses."""
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
 """The `@cached` calls that took a claim in this `contextvars` context or an ancestor of it. A nested call checks them,
 so that it does not wait for its own caller's claim. Some may have ended since.
@@ -160,9 +159,7 @@ class CachedCall:
         self._leases: dict[bytes, int] = {}
         """The ids of the leases that this caller was granted, by key: first for its claim, then for tag keys."""
         self._detach_operations: dict[bytes, ops.Operation[Any]] = {}
-        """By tag key, the operation that detaches the tag's token from this caller's lease, so that it outlives the
-        lease.
-        """
+        """By tag key, the operation that lets the tag's token outlive this caller's lease."""
         self._awaited_claims: set[int] = set()
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 

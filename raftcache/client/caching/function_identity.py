@@ -34,9 +34,7 @@ class _Definition:
     """The code and the captured variables of the function and of its wrappers."""
 
     def conflicts_with(self, other: "_Definition") -> bool:
-        """Returns whether `other` is a different function of the same name, so that the two must not share cached
-        results. Reloading a module causes no conflict.
-        """
+        """Returns whether `other` is a different function of the same name, and not just a reloaded one."""
         if self.file != other.file:
             return True
         if any(own is not others for own, others in zip(self.module_load, other.module_load, strict=True)):

@@ -15,9 +15,7 @@ _MAIN_MODULES = ("__main__", "__mp_main__")
 
 
 def module_name(module_globals: Mapping[str, Any]) -> str:
-    """Returns the dotted name of the module with these globals. A module without a file, such as one in a zip archive,
-    gets the name under which it was imported.
-    """
+    """Returns the dotted name of the module with these globals, or its import name if it has no file."""
     name, file = module_globals.get("__name__", ""), module_globals.get("__file__")
     is_main = name in _MAIN_MODULES
     if file and (by_file := _name_of_file(file, is_main=is_main)):
@@ -27,7 +25,6 @@ def module_name(module_globals: Mapping[str, Any]) -> str:
 
 
 def class_name(cls: type) -> str:
-    """Returns the name of a class as `module.Class`."""
     module = sys.modules.get(cls.__module__)
     return f"{module_name(vars(module)) if module else cls.__module__}.{cls.__qualname__}"
 

@@ -17,9 +17,7 @@ from raftcache.errors import ConfigError, Unauthenticated
 REFRESH_SECONDS: Final = 10.0
 """If the application supplies its password or token through a function, the result is cached for this long."""
 REFUSED_REFRESH_SECONDS: Final = 1.0
-"""While nodes refuse the client's password or token, it is fetched again at most this often. That protects the secret
-store from a busy client.
-"""
+"""A secret that nodes refuse is fetched again at most this often, to protect its store from a busy client."""
 
 
 class AuthorizationHeader:

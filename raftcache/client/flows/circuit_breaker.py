@@ -16,12 +16,9 @@ from raftcache.clock import NS_PER_SECOND, Clock
 CLUSTER_OPEN_SECONDS: Final = 2.0
 """The time between two probes while the circuit of the whole cluster is open. An election takes about as long."""
 SHARD_OPEN_SECONDS: Final = 3.0
-"""The time between two probes while the circuit of a shard is open. After the shard has recovered, the client may still
-refuse calls to it for up to this long.
-"""
+"""The time between two probes of a shard, and so how long calls may still be refused after it has recovered."""
 PROBE_SECONDS: Final = 1.0
-"""The timeout of the request that probes an open circuit. It is enough for a new TLS connection to another continent.
-"""
+"""The timeout of a probe, which is enough for a new TLS connection to another continent."""
 
 _CLUSTER: Final = None
 """Stands for the whole cluster in the circuit breaker's dict, whose other keys are shard ids."""
@@ -62,9 +59,7 @@ class CircuitBreaker:
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Opens the circuits of `shards` after a request to them has timed out. It also opens the cluster's circuit,
-        unless all of theirs were open already.
-        """
+        """Opens the circuits of `shards`, and that of the cluster unless all of theirs were open already."""
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)
         for shard in shards:

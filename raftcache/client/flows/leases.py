@@ -58,7 +58,6 @@ def send_for_lease(
 
 
 def parse_holder(response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> Holder | None:
-    """Returns the lock's holder as a response reports it, or None if the lock is free."""
     holder = response.holder
     return Holder(holder.value, holder.token, holder.lease, holder.waiting) if holder.token else None
 

@@ -216,9 +216,7 @@ class RetryState:
         return (self._deadline_ns - self._core.clock.monotonic_ns()) / NS_PER_SECOND
 
     def start_attempt(self, *, writes: bool) -> float:
-        """Starts an attempt, and returns its timeout in seconds. A write gets all the remaining time, a read at most
-        `ATTEMPT_SECONDS_MAX`.
-        """
+        """Returns a new attempt's timeout: the seconds that remain, or for a read at most `ATTEMPT_SECONDS_MAX`."""
         self._attempt_ns = now_ns = self._core.clock.monotonic_ns()
         seconds = (self._deadline_ns - now_ns) / NS_PER_SECOND
         if not writes and seconds > ATTEMPT_SECONDS_MAX:
@@ -271,9 +269,7 @@ class RetryState:
         return pause if pause < remaining else None
 
     def final_error(self, failure: CallFailure, *, unknown: bool) -> RaftCacheError:
-        """Returns the error to raise when the call cannot make another attempt after `failure`. `unknown` says that an
-        attempt of the write may have been applied.
-        """
+        """Returns the error that ends the call. `unknown` says that an attempt may have been applied."""
         if unknown:
             return self.ambiguous_error(failure.error)
         if failure.definite and failure.retry_after > RETRY_AFTER_SECONDS_MAX:
@@ -332,9 +328,7 @@ class RetryState:
         return all(isinstance(self._causes.get(each), WrongPort) for each in self._core.options.endpoints)
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
-        """Returns the error to report for `failure`. If the attempt had too little time to connect, it returns the
-        endpoint's previous error, which is more informative.
-        """
+        """Returns the error of `failure`, or the endpoint's previous one if there was no time to connect."""
         if failure.timed_out and failure.definite and self.attempt_timeout < SHORT_ATTEMPT_SECONDS:
             return self._causes.get(self.endpoint, failure.error)
         return failure.error

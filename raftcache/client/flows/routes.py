@@ -63,7 +63,6 @@ class SlotTable:
         return (self.epoch, len(self.replicas)) > (response.epoch, len(response.shards))
 
     def has_same_shards(self, response: shard_map_pb2.ShardMapResponse) -> bool:
-        """Returns whether the shard map `response` has the same epoch and lists the same shards as this one."""
         return self.epoch == response.epoch and self.replicas.keys() == {route.shard for route in response.shards}
 
 
@@ -75,9 +74,7 @@ class LeaderReport:
 
     requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
-    """The endpoint's shard map. While a new one is being fetched, this is the previous map, or None if there is no
-    recent one.
-    """
+    """The endpoint's shard map. During a fetch it is the previous one, or None if that is not recent."""
 
     def is_recent(self, now_ns: int) -> bool:
         """Returns whether the report is fresh enough to reuse. The age limit is half the time after which a write
@@ -163,7 +160,6 @@ class ClientRoutes:
         return "" if self._loopback_only and not is_loopback_endpoint(leader) else leader
 
     def endpoint_for_map(self, now_ns: int) -> str:
-        """Returns the address from which to fetch the shard map."""
         endpoint, self._map_endpoint = self._map_endpoint, ""
         if endpoint and endpoint not in self._failed_ns:
             return endpoint

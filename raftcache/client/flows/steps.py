@@ -23,9 +23,7 @@ from raftcache.errors import RaftCacheError
 T = TypeVar("T")
 
 RECHECK_AFTER_SECONDS = 2.0
-"""How long a write waits for its response before the client first checks whether the leader has changed. By then a
-leader that is cut off has stepped down.
-"""
+"""A write first checks for a new leader after this long. By then a leader that is cut off has stepped down."""
 RECHECK_EVERY_SECONDS = 0.5
 """The interval at which the client repeats the check for a leader change while a write is slow."""
 
@@ -52,9 +50,7 @@ class ClientCall:
     timeout: float
     """The seconds to wait for the response. The node receives it as the request's deadline."""
     cluster: str = ""
-    """The id of the client's cluster, so that a node of another cluster refuses the request. Empty until the client has
-    learned it.
-    """
+    """The id of the client's cluster once it is known, so that a node of another cluster refuses the request."""
     can_fail_over: bool = False
     """Whether another endpoint could serve the request. If so, the call fails early when its endpoint is slow to
     connect.
@@ -66,9 +62,7 @@ class ClientCall:
     read_only: bool = False
     """Whether the request changes no key, so that an unknown outcome costs nothing but a retry."""
     recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
-    """A check whether a slow call is still worth waiting for. The driver runs it periodically. If it returns False, the
-    call fails as timed out.
-    """
+    """A check that the driver runs periodically during a slow call, which times out if the check returns False."""
     traceparent: str = field(default_factory=current_traceparent)
     """The W3C trace context of the caller's current span; empty if the application does not trace."""
     authorization: str = field(default="", repr=False)

@@ -61,9 +61,7 @@ class ClientSpan:
 
     @contextmanager
     def as_current(self) -> Iterator[None]:
-        """Makes this the current span during a `with` block, so that requests name it as their parent. An exception
-        that leaves the block marks the span as failed.
-        """
+        """Makes this span the parent of the requests in a `with` block. An exception marks it as failed."""
         with self._api.use_span(self._span, record_exception=False, set_status_on_exception=False):
             try:
                 yield
@@ -72,9 +70,7 @@ class ClientSpan:
                 raise
 
     def record_outcome(self, outcome: object) -> None:
-        """Marks the span as failed if `outcome`, an operation's result or exception, is an error. Only the first error
-        is recorded. `ConditionFailed` and cancellation do not count as errors.
-        """
+        """Marks the span as failed at the first error other than `ConditionFailed` or a cancellation."""
         if self._has_failed or not isinstance(outcome, Exception) or isinstance(outcome, ConditionFailed):
             return
         self._has_failed = True
@@ -99,9 +95,7 @@ class ClientSpan:
 
 
 def operation_name(methods: Sequence[UnaryMethod]) -> str:
-    """Returns the `db.operation.name` of a call whose operations have these gRPC methods: `Put` for one put,
-    `BATCH Put` for several, and `BATCH` for operations of different types.
-    """
+    """Returns the `db.operation.name` of a call with these methods: `Put`, `BATCH Put`, or `BATCH` if they differ."""
     if len({method.path for method in methods}) != 1:
         return "BATCH"
     name = methods[0].path.rpartition("/")[2]

@@ -198,7 +198,6 @@ def make_attempt(
 
 
 def stamp(message: Any, reserved: ReservedSequence) -> None:
-    """Writes the session id and the sequence numbers into a write request."""
     session, sequence = reserved
     target = message.stamp
     target.session, target.sequence, target.first_unacked = session.id, sequence, session.first_unacked

@@ -26,9 +26,7 @@ NOTES_PERCENT: Final = 20
 """The share of a cache's memory that is set aside for remembering why keys are not cached."""
 NOTES_MAX: Final = 1 << 17
 SECOND_MISS_SECONDS: Final = 10.0
-"""A key is cached after two cache misses within this time. Caching a rarely read key gains little, and makes its
-writers wait for recalls.
-"""
+"""A key is cached after two misses within this time. A rarely read one would gain little, and delay its writers."""
 UNREAD_SECONDS_MAX: Final = 60.0
 """A cached key is dropped if it was not read for this long, so that it stops counting against the node's limits."""
 MADV_WIPEONFORK: Final = 18
@@ -38,9 +36,7 @@ SECOND_CHANCES_MAX: Final = 16
 
 
 class HeldDelegation:
-    """This client's delegation for one shard. It queues the keys to fetch, and the dropped and read keys to report to
-    the shard's leader.
-    """
+    """This client's delegation for one shard, with the keys to fetch and the dropped and read keys to report."""
 
     def __init__(self, number: int, shard: int, now: float) -> None:
         self.id = number
@@ -83,9 +79,7 @@ class _Copy:
 
 
 class _EntryDraft:
-    """A mutable class with the memory layout of the frozen `Entry`. An instance is filled in and then turned into an
-    `Entry`, which is faster than calling the constructor.
-    """
+    """A mutable twin of the frozen `Entry`. Filling one and changing its class is faster than the constructor."""
 
     __slots__ = Entry.__slots__
 
@@ -233,9 +227,7 @@ class CopyStore:
                 del self._by_text[key.decode()]
 
     def take_read(self, delegation: HeldDelegation, count: int) -> list[bytes]:
-        """Takes up to `count` keys from the delegation's queue of cache hits, and returns them. It marks their copies
-        as the most recently used.
-        """
+        """Takes up to `count` keys from the delegation's hits, and marks their copies as most recently used."""
         now, keys = self.now(), [delegation.read.popleft() for _ in range(min(count, len(delegation.read)))]
         for key in keys:
             if key in delegation.keys:
@@ -245,7 +237,6 @@ class CopyStore:
         return keys
 
     def drop_unread(self) -> None:
-        """Drops the copies that were not read for `UNREAD_SECONDS_MAX`."""
         read_before = self.now() - UNREAD_SECONDS_MAX
         while self._copies:
             oldest = next(iter(self._copies.values()))

@@ -102,7 +102,6 @@ class GrpcioTransport:
             return self._on_error(call.endpoint, error)
 
     def close(self) -> None:
-        """Closes all connections."""
         self._fallback.close()
         while self._channels:
             self._channels.popitem()[1].close()
@@ -122,9 +121,7 @@ class GrpcioTransport:
         return None
 
     def _call_fallback(self, call: ClientCall) -> Any:
-        """Sends a call over the client's own HTTP/2 instead of grpcio. Later calls to this endpoint do the same, until
-        one fails to reach it.
-        """
+        """Uses the client's own HTTP/2 for this call and for later ones, until one fails to reach the endpoint."""
         result = self._fallback.call(call)
         if isinstance(result, CallFailure) and (result.timed_out or result.unreachable):
             self._fallback_endpoints.discard(call.endpoint)

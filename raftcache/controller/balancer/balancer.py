@@ -45,9 +45,7 @@ BUSY_ROUND_MS: Final = 1_000
 ROUNDS_PER_WAIT: Final = 4
 """The fewest rounds within `heal.after`, and within `balance.after`."""
 PAUSES_PER_SLICE: Final = 16
-"""How often the planner, a generator, may yield in one event-loop iteration, with or without a decision. That takes a
-few milliseconds with 100 nodes.
-"""
+"""How often the planner may yield in one event-loop iteration. That takes a few milliseconds with 100 nodes."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -184,9 +184,7 @@ class ClusterStats:
                     self._measure(led, report, settings.balance_after_ms)
 
     def forget_unserved(self, metadata: ClusterMetadata) -> None:
-        """Forgets the data shards that own no slots: a split's filling children, and closed or removed parents. Their
-        sizes and request rates say nothing about what clients use.
-        """
+        """Forgets the data shards without slots, whose sizes and rates say nothing about what clients use."""
         served = metadata.owners()
         self.shards = {shard: each for shard, each in self.shards.items() if shard in served or shard == CATALOG_SHARD}
 

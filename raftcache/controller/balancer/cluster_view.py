@@ -134,6 +134,4 @@ class ClusterView:
     operator_active: bool = False
     """Whether an operator is changing the cluster or did so recently. Balancing waits; healing does not."""
     is_splitting: bool = False
-    """Whether a split is running or expected soon. It places its new shards on the emptiest nodes, so replicas are not
-    moved there meanwhile.
-    """
+    """Whether a split is running or due. Its children go to the emptiest nodes, so no replica is moved there."""

@@ -48,9 +48,7 @@ class LoadReport:
     at_ms: int
     """The time of the report, by the node's monotonic clock."""
     lost_ms: int
-    """The total time by which the node's ticks were late while the process used no CPU, because it was throttled,
-    swapped out or blocked.
-    """
+    """The total delay of ticks while the process used no CPU, because it was throttled, swapped out or blocked."""
     spare_bytes: int
     """The node's free disk space minus 2 * `storage.disk_free_bytes_min`. It may be negative."""
     accepts_work: bool
@@ -72,7 +70,6 @@ class LoadReport:
 
 
 LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
-"""The RPC that returns the receiver's load report for the balancer."""
 
 
 class LoadReporter:

@@ -55,7 +55,6 @@ class LoadScore:
         return [shard for _, shard in sorted([(-self._measures[shard], shard) for shard in self._shards[node]])]
 
     def ascending(self, nodes: set[NodeId]) -> list[NodeId]:
-        """Returns the nodes sorted by their load scores, the lowest first."""
         return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:

@@ -157,7 +157,6 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
 
 
 def _data_shards(cluster: ClusterView) -> list[ShardView]:
-    """Returns the shards that serve slots."""
     return [shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.voters]
 
 

@@ -91,9 +91,7 @@ class Http2ClientConnection(Http2Connection):
         return self._last_stream_id
 
     def open(self) -> Http2Stream:
-        """Opens and returns a new stream. The caller must send its request at once, because stream ids must ascend on
-        the wire.
-        """
+        """Returns a new stream, whose request must be sent at once, because ids must ascend on the wire."""
         assert self.streams_available > 0, f"{len(self.streams)} streams are open, leaving: {self.draining}"
         self._last_stream_id = stream_id = self._last_stream_id + 2 if self._last_stream_id else 1
         stream = self.streams[stream_id] = Http2Stream(

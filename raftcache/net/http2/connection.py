@@ -52,9 +52,7 @@ from raftcache.net.http2.stream import (
 
 _FRAME_MAX: Final = frames.FRAME_BYTES_DEFAULT + FRAME_HEADER_BYTES
 PEER_STREAMS_DEFAULT: Final = 100
-"""The number of concurrent streams that the peer is assumed to accept until its SETTINGS arrive. It is the minimum that
-RFC 9113 §6.5.2 recommends.
-"""
+"""The streams that a peer is assumed to accept before its SETTINGS: the minimum that RFC 9113 §6.5.2 recommends."""
 CONTINUATIONS_MAX: Final = 16
 """The maximum number of CONTINUATION frames in one header block, however small they are."""
 
@@ -66,13 +64,9 @@ class Http2Limits:
     streams_max: int = 1_000
     """The maximum number of concurrent streams that the peer may open (SETTINGS_MAX_CONCURRENT_STREAMS)."""
     stream_window: int = 64 << 10
-    """The bytes that the peer may send on a new stream (SETTINGS_INITIAL_WINDOW_SIZE). `open_window` raises it for a
-    large message.
-    """
+    """SETTINGS_INITIAL_WINDOW_SIZE, in bytes. `open_window` raises a stream's window for a large message."""
     connection_window: int = 8 << 20
-    """The flow-control window of the whole connection, in bytes, which is refilled as data arrives. A gigabit link
-    carries 8 MiB in about 60 ms.
-    """
+    """The connection's window in bytes, refilled as data arrives. A gigabit link carries 8 MiB in about 60 ms."""
     header_list_bytes_max: int = 16 << 10
     """The maximum size of a header list, both decoded (SETTINGS_MAX_HEADER_LIST_SIZE) and encoded. gRPC's default is 16
     KiB.
@@ -97,7 +91,6 @@ class Http2Connection:
         self._now_ns = now_ns
         self.sender = Http2Sender(self._on_local_ended)
         self.streams: dict[int, Http2Stream] = {}
-        """The open streams, by id."""
         self._decoder = decoder
         self._partial_frame = b""
         """The received bytes of a frame that is not complete yet."""
@@ -464,9 +457,7 @@ class Http2Connection:
     # --- Errors -------------------------------------------------------------------------------------------------------
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """Handles DATA on a stream that is not open. That raises a violation, unless this end has recently reset the
-        stream or ignores it.
-        """
+        """Raises a violation for DATA on a closed stream, unless this end has just reset it or ignores it."""
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"DATA on stream {stream_id}, which is idle")
         if stream_id not in self._recently_reset and not self._is_ignored(stream_id):

@@ -60,7 +60,6 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
 
 
 def settings(values: Mapping[int, int]) -> bytes:
-    """Returns an encoded SETTINGS frame with the given values, by setting id."""
     return frame(SETTINGS, 0, 0, b"".join([_SETTING.pack(key, value) for key, value in values.items()]))
 
 
@@ -75,7 +74,6 @@ def window_update(stream_id: int, increment: int) -> bytes:
 
 
 def rst_stream(stream_id: int, code: int) -> bytes:
-    """Returns an encoded RST_STREAM frame with the error `code`."""
     return frame(RST_STREAM, 0, stream_id, _UINT32.pack(code))
 
 

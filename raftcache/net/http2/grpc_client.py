@@ -84,9 +84,7 @@ class ResponseHead:
 
 
 def parse_response_head(headers: HeaderList) -> ResponseHead:
-    """Parses the headers of a gRPC response, which the HTTP/2 layer has validated. For a response without a body, the
-    caller must also pass them to `status_of`.
-    """
+    """Parses the validated headers of a response. If it has no body, they must also go to `status_of`."""
     status = headers.fields[0][1]
     content_type = encoding = b""
     for name, value in headers.fields:

@@ -57,9 +57,7 @@ DETAILS_TRAILER: Final = b"grpc-status-details-bin"
 """The name of the trailer that carries an error's details, as a serialised google.rpc.Status in base64."""
 
 CLUSTER_FIELD: Final = b"raftcache-cluster"
-"""The request metadata key for the id of the cluster that the call is meant for, as a decimal number. A node of another
-cluster refuses the call.
-"""
+"""The metadata key for the decimal id of the intended cluster. A node of another cluster refuses the call."""
 
 AUTHORIZATION_FIELD: Final = b"authorization"
 """The request metadata key for the caller's credentials: `Bearer TOKEN`, or `Basic` with `user:password` in base64."""
@@ -90,9 +88,7 @@ OK_RESPONSE: Final = ResponseTemplate(RESPONSE_HEAD, OK_TRAILERS)
 
 _RESERVED: Final = (b":", b"grpc-")
 _TRANSPORT: Final = frozenset({b"content-type", b"te"})
-"""Headers of the gRPC protocol itself. They are left out of the caller's metadata, as are headers with a prefix in
-`_RESERVED`.
-"""
+"""gRPC's own headers. Like those with a prefix in `_RESERVED`, they are left out of the caller's metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,9 +123,7 @@ class MessageTooLarge(WireError):
 
 @dataclass(slots=True, eq=False)
 class RequestHead:
-    """The parsed headers of a gRPC request. The timeout is left out, so that requests with different timeouts can share
-    one object.
-    """
+    """The parsed headers of a request, without the timeout, so that requests that differ in it share one object."""
 
     method: str
     gzip: bool
@@ -145,9 +139,7 @@ class RequestHead:
 
 
 def parse_request_head(headers: HeaderList) -> RequestHead:
-    """Parses the headers of a gRPC request, which the HTTP/2 layer has validated. Problems are reported in the result's
-    `http_status` and `error`, not raised.
-    """
+    """Parses the validated headers of a request. Problems are in the result's `http_status` and `error`."""
     path = content_type = timeout = b""
     method = cluster = b""
     encoding, has_previous_attempts = b"identity", False
@@ -192,7 +184,6 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
 
 
 def is_grpc(content_type: bytes) -> bool:
-    """Returns whether `content_type` is one of gRPC's content types."""
     # gRPC-Web ("application/grpc-web") is another protocol.
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
 
@@ -207,9 +198,7 @@ def authorization_of(fields: Fields) -> bytes:
 
 
 def metadata_of(fields: Fields) -> dict[str, str | bytes]:
-    """Returns the caller's custom metadata from a request's headers. Values of keys that end in `-bin` are decoded to
-    bytes, and left out if they are not base64.
-    """
+    """Returns a request's custom metadata. The values of `-bin` keys are decoded, or left out if not base64."""
     metadata: dict[str, str | bytes] = {}
     for name, value in fields:
         if name.startswith(_RESERVED) or name in _TRANSPORT:
@@ -289,9 +278,7 @@ class MessageReader:
         self._gzip = gzip
         self._buffer = bytearray()
         self._next_bytes = PREFIX_BYTES
-        """The buffer size needed to parse on: that of the next length prefix, plus its message once the length is
-        known.
-        """
+        """The bytes needed to parse on: the next length prefix, and its message once that length is known."""
 
     @property
     def buffered(self) -> int:
@@ -304,16 +291,12 @@ class MessageReader:
         return max(self._next_bytes - len(self._buffer), 0)
 
     def feed(self, data: bytes) -> None:
-        """Buffers the payload of a DATA frame. Raises: `WireError` if the next message is too large or its compression
-        is not declared.
-        """
+        """Buffers DATA. Raises: `WireError` if the next message is too large, or its compression is undeclared."""
         self._buffer += data
         self._read_prefix()
 
     def next(self) -> bytes | None:
-        """Removes and returns the next message, or returns None if it is not complete. Raises: `WireError` if it is
-        malformed or too large.
-        """
+        """Takes the next complete message, or returns None. Raises: `WireError` if it is malformed or too large."""
         buffer = self._buffer
         self._read_prefix()
         if len(buffer) < self._next_bytes:

@@ -60,9 +60,7 @@ def validate_response(headers: HeaderList) -> str:
 
 
 def validate_trailers(fields: Fields) -> str:
-    """Returns what is wrong with the trailers, or "" if they are valid. They must have no pseudo-headers (RFC 9113
-    §8.1).
-    """
+    """Returns what is wrong with the trailers, such as a pseudo-header (RFC 9113 §8.1), or ""."""
     return _validate_regular_fields(fields, None)
 
 

@@ -31,9 +31,7 @@ Field = tuple[bytes, bytes]
 Fields = tuple[Field, ...]
 
 TABLE_BYTES_DEFAULT: Final = 4096
-"""The default size of HPACK's dynamic table (SETTINGS_HEADER_TABLE_SIZE). It is never raised: gRPC's repeated headers
-take about 500 bytes.
-"""
+"""SETTINGS_HEADER_TABLE_SIZE. It is never raised, because gRPC's repeated headers take about 500 bytes."""
 ENTRY_OVERHEAD_BYTES: Final = 32
 """The bytes that each entry of the dynamic table counts in addition to its name and value (RFC 7541 §4.1)."""
 
@@ -67,9 +65,7 @@ could reveal them (RFC 7541 §7.1.3).
 _NOT_INDEXED: Final = frozenset(
     {TIMEOUT_FIELD, b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
 )
-"""The headers whose values differ from call to call. They are kept out of the dynamic table, where they would evict
-those that repeat.
-"""
+"""The headers that differ from call to call. In the dynamic table they would evict those that repeat."""
 
 
 class HeaderList:

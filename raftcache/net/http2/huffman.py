@@ -71,9 +71,7 @@ _TREE: Final = _tree()
 
 
 def _padding_nodes() -> frozenset[int]:
-    """Returns the tree nodes at which a string may end: the root, and those after up to seven one-bits of padding (RFC
-    7541 §5.2).
-    """
+    """Returns the nodes at which a string may end: those after up to seven one-bits of padding (RFC 7541 §5.2)."""
     nodes, node = [0], 0
     for _ in range(_PADDING_BITS_MAX):
         node = _TREE[node][1]

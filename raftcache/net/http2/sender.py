@@ -27,9 +27,7 @@ from raftcache.net.http2.hpack import Fields, HpackEncoder
 from raftcache.net.http2.stream import Http2Stream
 
 _FRAME_PREFIX: Final = struct.Struct(">HBH").pack
-"""Packs the five bytes of a frame header before the stream id: the length (upper 16 bits, lower 8 bits), and type and
-flags.
-"""
+"""Packs a frame header up to the stream id: the length (upper 16 bits, lower 8 bits), and type and flags."""
 _HEADERS_ON: Final = HEADERS << 8 | END_HEADERS
 _HEADERS_LAST: Final = HEADERS << 8 | END_HEADERS | END_STREAM
 _DATA_ON: Final = DATA << 8
@@ -78,16 +76,13 @@ class Http2Sender:
         self.unsent = 0
         """The bytes of DATA that wait in the queues of all streams."""
         self.finished = 0
-        """The number of streams on which this side has finished sending. Flood protection counts them as useful work.
-        """
+        """The number of streams that this side has ended. Flood protection counts them as useful work."""
         self.framed_bytes = 0
         """The total bytes of DATA sent through the streams' queues, as all large messages are. The number of
         WINDOW_UPDATE frames that the peer is allowed to send grows with this total.
         """
         self.taken: list[Http2Stream] = []
-        """The streams that have completely sent a chunk given to `send_data`. The layer above reads and empties this
-        list.
-        """
+        """The streams that have sent a whole chunk of `send_data`. The layer above reads and empties this list."""
         self._encoder = HpackEncoder()
         self._sendable: deque[Http2Stream] = deque()
         """The streams that have queued data and an open window, in round-robin order."""

@@ -37,9 +37,7 @@ class Http2ServerConnection(Http2Connection):
         """The highest stream id that is accepted. The final GOAWAY lowers it, and later streams are ignored."""
 
     def send_first_goaway(self) -> None:
-        """Begins a graceful shutdown with a GOAWAY that asks the client to open no more streams. Streams that are
-        already on their way are still accepted (RFC 9113 §6.8).
-        """
+        """Asks the client to open no more streams. Those on their way are still accepted (RFC 9113 §6.8)."""
         self.sender.out.append(frames.goaway(WINDOW_MAX, NO_ERROR))
 
     def send_final_goaway(self) -> None:
@@ -104,9 +102,7 @@ class Http2ServerConnection(Http2Connection):
         """Does nothing: after the request is complete, the stream stays open for the response."""
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """Closes a stream whose response is complete. If the request is still arriving, it also resets the stream (RFC
-        9113 §8.1).
-        """
+        """Closes a stream after its response, and resets it if the request is still arriving (RFC 9113 §8.1)."""
         if self.streams.pop(stream.id, None) is not None and not stream.remote_ended:
             self._write_reset(stream.id, NO_ERROR)
 

@@ -31,24 +31,18 @@ class Http2Stream:
     def __init__(self, stream_id: int, send_window: int, receive_window: int, remote_ended: bool) -> None:
         self.id = stream_id
         self.send_window = send_window
-        """The bytes of DATA that this end may still send. It can be negative after the peer shrinks its initial window
-        (RFC 9113 §6.9.2).
-        """
+        """The bytes that this end may still send. The peer's SETTINGS can make it negative (RFC 9113 §6.9.2)."""
         self.receive_window = receive_window
         """The bytes of DATA that the peer may still send on this stream."""
         self.remote_ended = remote_ended
         self.headers_received = False
         """Whether the peer has sent the headers that begin its request or response."""
         self.timeout_ns = NO_TIMEOUT
-        """On a server, the request's `grpc-timeout`, or `NO_TIMEOUT`. It is kept here so that requests with different
-        timeouts can share one header list, which has a placeholder instead.
-        """
+        """On a server, the request's `grpc-timeout` or `NO_TIMEOUT`. Its shared header list has a placeholder."""
         self.idempotency_key: bytes | None = None
         """On a server, the request's `idempotency-key`, which is kept here for the same reason."""
         self.length_left: int | None = None
-        """The bytes of DATA still to come according to the peer's `content-length`. It is None without that header, as
-        is usual in gRPC.
-        """
+        """The bytes still to come by the peer's `content-length`, or None without one, as is usual in gRPC."""
         self.local_ended = False
         self.queue: deque[bytes | memoryview] | None = None
         """The data that waits for flow control or for the transport, or None if nothing was ever queued."""
@@ -64,9 +58,7 @@ class Http2Stream:
 
 @dataclass(slots=True)
 class HeadersReceived:
-    """The event for the headers that begin a request or response. DATA and trailers that arrive directly after them are
-    merged into it, so it often holds the whole message.
-    """
+    """The headers that begin a request or response, with any DATA and trailers that follow them directly."""
 
     stream: Http2Stream
     headers: HeaderList
@@ -79,9 +71,7 @@ class HeadersReceived:
 
 @dataclass(slots=True)
 class DataReceived:
-    """The event for a DATA frame. A request's trailers, which gRPC does not use, are reported as empty data with
-    `ended` set.
-    """
+    """A DATA frame. A request's trailers, which gRPC does not use, are reported as empty data with `ended` set."""
 
     stream: Http2Stream
     data: bytes
@@ -98,9 +88,7 @@ class TrailersReceived:
 
 @dataclass(slots=True)
 class StreamReset:
-    """The event for a stream that has ended abnormally: the peer reset it or broke the protocol on it, or the
-    connection ended.
-    """
+    """A stream has ended abnormally: the peer reset it or broke the protocol on it, or the connection ended."""
 
     stream: Http2Stream
     code: int
@@ -130,9 +118,7 @@ class PingAcknowledged:
 
 @dataclass(slots=True)
 class ConnectionEnded:
-    """The event after which a connection reads nothing more: the peer broke the protocol or a flood limit, or the owner
-    called `end`.
-    """
+    """The connection reads no more: the peer broke the protocol or a flood limit, or the owner called `end`."""
 
     code: int
     reason: str

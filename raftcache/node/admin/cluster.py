@@ -70,9 +70,7 @@ after an election timeout.
 
 
 class ClusterAdmin:
-    """Serves operators' calls on this node. Its methods concern the cluster, nodes and shards; its attributes serve
-    jobs, namespaces, backups, diagnostics and access control.
-    """
+    """Serves operators' calls on the cluster, its nodes and its shards. Its attributes serve the other calls."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -269,7 +267,6 @@ class ClusterAdmin:
         return SubmitResult(f"{name} is {value_as_text(name, value)} in the whole cluster")
 
     async def _set_replica_count(self, count: int, origin: JobOrigin) -> SubmitResult:
-        """Sets the replica count, and submits the job that brings the shards to it."""
         spec, now_ms = ReplicaCountSpec(count), self._node.clock.wall_ms()
         after = await self._peers.update_metadata(partial(submit_job, spec=spec, origin=origin, now_ms=now_ms))
         lines = [f"replicas is {count} in the whole cluster"]
@@ -413,9 +410,7 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns `metadata` with a new job for the replica change `spec`, already started if possible. It first advances
-    the older replica changes, so that the new one does not overtake them.
-    """
+    """Returns `metadata` with a job for `spec`, begun if possible without overtaking older replica changes."""
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():
         if isinstance(job.spec, ReplicaChangeSpec):
@@ -432,9 +427,7 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
 
 
 def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: ReplicaChange) -> None:
-    """Raises `PreconditionFailed` if the node that is to get a replica is down, because `change` would wait and block
-    other changes.
-    """
+    """Raises `PreconditionFailed` if the receiver is down, because `change` would wait and block other changes."""
     placed = shard.replica(change.incoming)
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:

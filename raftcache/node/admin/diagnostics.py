@@ -65,9 +65,7 @@ class DiagnosticsAdmin:
         return await self._peers.call(node, EXAMINE_NODE, metrics)
 
     async def load(self) -> ClusterLoad:
-        """Asks all nodes for their load in the last 5 s, and sums the rates of each shard and namespace. Nodes that do
-        not respond, or have just started, are left out.
-        """
+        """Sums the last 5 s of load by shard and namespace, without nodes that are silent or have just started."""
         metadata = self._node.require_engine().metadata
         names = {each.number: name for name, each in metadata.namespaces.by_name.items()}
         load = ClusterLoad({}, defaultdict(float), {name: defaultdict(float) for name in names.values()})

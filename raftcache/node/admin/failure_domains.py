@@ -54,9 +54,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def replica_count_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice if there are too few hosts or zones for the replica count. Yields another if shards lack replicas
-    and no job is adding them.
-    """
+    """Yields notices if hosts or zones are too few for the replica count, or no job adds the missing replicas."""
     if shortage := domain_shortage(metadata):
         yield shortage
     if replica_count_job(metadata) is None and (short := shards_to_resize(metadata, shrink=False)):

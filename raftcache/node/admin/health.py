@@ -324,7 +324,6 @@ def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, statu
 
 
 def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
-    """Yields a notice for each stalled job and each drained node."""
     stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:

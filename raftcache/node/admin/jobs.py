@@ -48,9 +48,7 @@ class JobAdmin:
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
-        """Returns the job whose id or idempotency key is `name`, or None. If this node does not know the job, it asks
-        the catalog.
-        """
+        """Returns the job with this id or idempotency key, from the catalog if need be, or None."""
         # A node that was removed can still report that its own decommission is done.
         engine = self._node.engine or self._node.require_engine()
         job = _find_by_name(engine.metadata, name)
@@ -78,9 +76,7 @@ class JobAdmin:
     async def submit_with(
         self, submit: Callable[[ClusterMetadata], ClusterMetadata], spec: JobSpec, origin: JobOrigin, *, dry_run: bool
     ) -> SubmitResult:
-        """Checks the disk space for a job, and applies `submit` to the cluster metadata. `submit` must add the job for
-        `spec`, and may make other changes in the same write.
-        """
+        """Checks the disk space, and updates the metadata with `submit`, which must at least add the job for `spec`."""
         before = await self._peers.read_metadata()
         if (
             isinstance(spec, (ReplicaChangeSpec, DrainSpec, DecommissionSpec, ReplaceSpec))
@@ -185,9 +181,7 @@ class JobAdmin:
         return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
-        """Raises `PreconditionFailed` if a label in `spec` contradicts a running node's own settings, because the node
-        would change it back.
-        """
+        """Raises `PreconditionFailed` for a label that a running node would change back to its own setting."""
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
                 entry = (await self._peers.call(node, IDENTIFY_NODE, None)).entry

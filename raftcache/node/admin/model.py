@@ -113,7 +113,6 @@ class ClusterInfo:
     jobs: list[Job] = field(default_factory=list)
     """The jobs that have not ended yet, oldest first."""
     auth_enabled: bool = False
-    """Whether access control is on."""
 
 
 @dataclass(slots=True)
@@ -150,9 +149,7 @@ class ShareInfo:
 
 @dataclass(slots=True)
 class NamespaceInfo:
-    """The settings and statistics of one namespace, summed over the shards that reported. `silent_shards` are those
-    that did not.
-    """
+    """The settings of one namespace, and its statistics summed over all shards but the `silent_shards`."""
 
     namespace: Namespace
     shares: list[ShareInfo]
@@ -190,9 +187,7 @@ EXAMINE_NODE = Rpc(78, bool, NodeExamination, timeout_ms=1500)
 """The RPC that returns the receiver's report on its settings and host, with its metrics if the request is True."""
 
 LoadHistory = dict[str, list[float | None]]
-"""Time series of load by name, with one value for each window of 5 s, newest first. None means that a window had no
-samples.
-"""
+"""Time series by name, newest first, with one value for each window of 5 s, or None if it had no samples."""
 
 
 @dataclass(slots=True)

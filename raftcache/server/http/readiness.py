@@ -32,9 +32,7 @@ def readiness_report(checks: list[ReadinessCheck], *, reasons: bool, verbose: bo
 
 
 def is_serving(checks: list[ReadinessCheck]) -> bool:
-    """Returns whether a node with these checks passes the standard gRPC health check. That asks for less than readiness,
-    because a node forwards the requests that its own replicas cannot serve.
-    """
+    """Returns whether the gRPC health check passes. It asks less than readiness, because a node can forward."""
     return all(check.ok for check in checks if check.name in ("cluster", "draining", "peers", "users"))
 
 

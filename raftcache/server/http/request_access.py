@@ -69,9 +69,7 @@ class RequestAccess:
         return response
 
     async def may_monitor(self, request: web.Request) -> bool:
-        """Returns whether the caller may monitor the cluster. It audits no refusal, because readiness probes without
-        credentials would flood the audit log.
-        """
+        """Returns whether the caller may monitor. It audits no refusal, because probes would flood the log."""
         return self._authorizer.may_monitor(await self._checked_login(request))
 
     def login(self, request: web.Request) -> Login:
@@ -128,7 +126,6 @@ class RequestAccess:
         response.set_cookie(name, value, max_age=seconds, httponly=True, samesite="Strict", secure=request.secure)
 
     def _session_id(self, request: web.Request) -> str:
-        """Returns the value of the request's session cookie, or "" if it has none."""
         # Not `request.cookies`, which parses them all: a stranger can send thousands in each request.
         found = re.search(rf"(?:^|; ){self._cookie_name(request)}=([^;]*)", request.headers.get(hdrs.COOKIE, ""))
         return found[1] if found else ""

@@ -220,9 +220,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, server: AdminHttpServer, *, from_supervisor: bool = False) -> None:
         self.server = server
         self.from_supervisor = from_supervisor
-        """Whether the client is the supervisor process. It relays requests, and is trusted to state the real client's
-        address and the names in its certificate.
-        """
+        """Whether the client is the supervisor, which is trusted to state its caller's address and certificate."""
         self.host = ""
         """The client's remote host, or "" if the client is this node's supervisor process."""
         self.signed_in = False
@@ -310,9 +308,7 @@ class HttpConnection(asyncio.Protocol):
             self.advance()
 
     def advance(self) -> None:
-        """Queues the buffered bytes for aiohttp, or resumes reading if there are none. It does nothing while a response
-        is being built or waits to be read.
-        """
+        """Queues the buffered bytes for aiohttp or resumes reading, unless a response is being built or is unread."""
         if self._busy or self._writing_paused or not self.is_open():
             return
         if self._passed_bytes == len(self._buffer):
@@ -333,9 +329,7 @@ class HttpConnection(asyncio.Protocol):
     # --- Ours ---
 
     def _pass_on(self) -> None:
-        """Gives the application the new bytes of the current request. It refuses a request that is too large, or that
-        aiohttp would mishandle.
-        """
+        """Passes on the request's new bytes, or refuses it if it is too large or aiohttp would mishandle it."""
         if not self.is_open() or self.server.new_protocol is None:
             return
         head, end, _ = self._buffer[:HEAD_BYTES_MAX].partition(_END_OF_HEAD)

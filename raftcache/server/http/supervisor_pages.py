@@ -45,9 +45,7 @@ class _NodeResponse:
 
 
 def supervisor_application(host: Config, listening: Callable[[], Mapping[str, bytes]]) -> AdminApplication:
-    """Returns the application for the host's admin port. `listening()` maps the name of each node that is listening to
-    the address of its private socket.
-    """
+    """Returns the host's application. `listening()` has the private socket of each listening node, by name."""
     pages, application = _SupervisorPages(host, listening), AdminApplication()
     router = application.app.router
     router.add_get("/livez", live)

@@ -17,9 +17,7 @@ NODE_DESCRIPTOR = 3
 CALLER_HEADER = "Raftcache-Caller"
 """The request header in which a supervisor describes its caller, as JSON: `[address, [certificate name, ...]]`."""
 ACCESS_HEADER = "Raftcache-Access"
-"""The response header in which a node tells its supervisor whether the caller may monitor the cluster: `granted`,
-`denied`, or `off` if the node has no access control.
-"""
+"""Tells the supervisor whether the caller may monitor: `granted`, `denied`, or `off` without access control."""
 
 _PEER_CREDENTIALS = struct.Struct("iII")
 """The layout of SO_PEERCRED: process id, user id and group id."""

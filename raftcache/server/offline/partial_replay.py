@@ -247,9 +247,7 @@ class _PartialReplay:
         return _is_plain_put(operation) or (_depends_only_on_its_key(operation) and self._is_known(written[0]))
 
     def _is_known(self, key: bytes) -> bool:
-        """Returns whether the state is sure to agree with the replicas on the stored `key`: on its value, or on its
-        absence.
-        """
+        """Returns whether the state is sure to agree with the replicas on the value or absence of the stored `key`."""
         if key in self._rewritten:
             return True
         name = key[DATA_PREFIX_BYTES:]
@@ -268,10 +266,7 @@ class _PartialReplay:
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
 
     def _execute(self, commands: list[Command]) -> list[Result]:
-        """Applies `commands` as the state machine's next entry, and returns their results.
-
-        If a command fails with `SessionExpired` or `SessionWindow`, its session is marked as lost.
-        """
+        """Applies `commands` as one entry. A result of `SessionExpired` or `SessionWindow` marks a session as lost."""
         data = encode_batch(
             commands,
             proposed_ms=self._proposed_ms,

@@ -79,9 +79,7 @@ against the shard's totals.
 """
 
 KeyGap = tuple[bytes, bytes | None]
-"""A key range in which damage may hide records, given as the stored keys of the intact records before and after it. b""
-and None mean no bound.
-"""
+"""The stored keys of the intact records around damage that may hide others. b"" and None mean no bound."""
 
 
 @dataclass(slots=True)
@@ -150,9 +148,7 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
 
 
 class _CheckpointSalvage:
-    """An unfinished copy of a possibly damaged checkpoint. The checkpoint stores each slot's key count and sum of
-    checksums, and a slot *adds up* if its copied records match both.
-    """
+    """An unfinished copy of a checkpoint. A slot *adds up* if its records match the stored count and sum."""
 
     def __init__(self, state: StateFile, records: LmdbRecords) -> None:
         self._root, self._checkpoint = state.root, state.checkpoint
@@ -394,16 +390,12 @@ def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int
 
 
 def _is_possible(deficit: tuple[int, int]) -> bool:
-    """Returns whether missing records could explain `deficit`, which is (number of missing records, sum of their 64-bit
-    checksums).
-    """
+    """Returns whether missing records could explain `deficit`: their number, and the sum of their 64-bit checksums."""
     return 0 <= deficit[1] < deficit[0] << 64
 
 
 def _subset_with_sum(checksums: set[int], count: int, total: int) -> set[int]:
-    """Returns a subset of `checksums` that has `count` elements and the sum `total`. Returns an empty set if
-    `COMBINATIONS_MAX` attempts find none.
-    """
+    """Returns `count` of the `checksums` with the sum `total`, or none if `COMBINATIONS_MAX` attempts fail."""
     surplus, ordered = len(checksums) - count, sorted(checksums)
     if surplus < 0:
         return set()

@@ -24,9 +24,7 @@ from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 
 
 class SlotClaims:
-    """Decides from which shard each slot is recovered: the first that claims it. Shards must claim newest first, so
-    that children precede parents.
-    """
+    """Gives each slot to the first shard that claims it. The newest must claim first, so children precede parents."""
 
     def __init__(self, metadata: ClusterMetadata) -> None:
         self._metadata = metadata

@@ -45,9 +45,7 @@ def check_data_formats(data_dir: str) -> None:
 
 
 def _newest_metadata(data_dir: str) -> ClusterMetadata | None:
-    """Returns the newest cluster metadata that a member on this host has saved, or None if none is readable. A data
-    directory that is about to start over as a new node does not count.
-    """
+    """Returns the newest readable metadata of the members on this host that are not about to start over, or None."""
     disk, directories, found = OsDisk(), node_directories(data_dir), []
     for number in joined_nodes(data_dir):
         with suppress(OSError, RaftCacheError):

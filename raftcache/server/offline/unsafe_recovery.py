@@ -80,13 +80,9 @@ class RecoveredShard:
     lost: KeyLoss = field(default_factory=KeyLoss)
     """The keys that are missing because no survivor's state is intact."""
     refused: str = ""
-    """Why a node had rejected the state that this recovery uses, or "" (the usual case). If set, the recovered values
-    may be wrong.
-    """
+    """Why a node had rejected the recovered state, whose values may then be wrong. It is usually ""."""
     slots: SlotRanges = ()
-    """The slots that are recovered from this shard. If it was split and one child survives, the child's slots are left
-    out.
-    """
+    """The slots that are recovered from this shard, without those of a surviving child."""
     knows_phase: bool = True
     """Whether the shard's own state says if it is filling, open or closed. If not, that was inferred."""
 
@@ -139,9 +135,7 @@ class UnsafeRecovery:
                 self._shards.setdefault(remains.shard, []).append(remains)
         self._shards.pop(CATALOG_SHARD, None)
         self._trials: dict[ShardId, RecoveredShard] = {}
-        """The result of each shard's trial rebuild in `assess_shards`, before overlaps with other shards' slots were
-        resolved.
-        """
+        """Each shard's result in `assess_shards`, before overlaps with other shards' slots were resolved."""
 
     def _read_catalog(self) -> list[str]:
         """Rebuilds the catalog, and updates `metadata` from it. Returns the data directories whose own copy of the
@@ -164,9 +158,7 @@ class UnsafeRecovery:
         return [path for path in uninformed if catalog.missing and path not in covered]
 
     def assess_shards(self) -> list[RecoveredShard]:
-        """Rebuilds each shard as a trial, and returns the outcomes for the operator to confirm. Shards that splits have
-        made unnecessary are only named in `notes`.
-        """
+        """Returns the outcomes of a trial rebuild. Shards that splits have made unnecessary are only in `notes`."""
         claims, findings, stateless = SlotClaims(self.metadata), [], []
         for shard in sorted(self._shards, reverse=True):
             listed = listed_slots(self.metadata, shard)

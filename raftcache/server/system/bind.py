@@ -10,10 +10,7 @@ T = TypeVar("T")
 
 
 async def bind_listener(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
-    """Starts a listener by calling `start` with the host and port of `address`.
-
-    Raises: `ConfigError` if `start` raises `OSError`. The message names `setting` as the source of the address.
-    """
+    """Calls `start` with the host and port of `address`. An `OSError` becomes a `ConfigError` that names `setting`."""
     try:
         return await start(*parse_address(address))
     except OSError as error:

@@ -112,9 +112,7 @@ def issue_node(
 def issue_client(
     directory: Path, name: str, *, days: int = CERTIFICATE_DAYS, force: bool = False, now: datetime | None = None
 ) -> IssuedCertificate:
-    """Writes a certificate and key for a client, signed by the authority in `directory`. The peer port does not accept
-    it. Raises: `ConfigError`, like `issue_node`.
-    """
+    """Like `issue_node`, for a client. The peer port does not accept its certificate."""
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     return _issue(directory, f"client-{name}", name, names=[], usages=usages, days=days, force=force, now=now)
 
@@ -130,9 +128,7 @@ def _issue(
     force: bool,
     now: datetime | None,
 ) -> IssuedCertificate:
-    """Creates a key and a certificate signed by the authority, and writes them as `<file_name>.key` and `.crt`. `name`
-    is the common name, and `names` are the subject alternative names.
-    """
+    """Writes `<file_name>.key` and a signed `.crt` with the common `name` and the subject alternative `names`."""
     if not _NAME.fullmatch(name):
         raise ConfigError(
             f"{name!r} is not a valid name for a certificate: use letters, digits, '.', '_' and '-', at most 63 of them"
@@ -188,7 +184,6 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, *, now: datetime, expires: datetime
 ) -> x509.CertificateBuilder:
-    """Returns a certificate builder with the subject, issuer, public key, serial number and validity filled in."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -6,11 +6,7 @@ from raftcache.errors import ConfigError
 
 
 def require_assertions() -> None:
-    """Refuses to run under `python -O` or PYTHONOPTIMIZE.
-
-    The invariants of consensus and storage are `assert`s, which stop a replica before it harms data. Without them it
-    would go on. Raises: `ConfigError`.
-    """
+    """Raises `ConfigError` under `python -O`, which strips the assertions that stop a replica before it harms data."""
     if sys.flags.optimize:
         raise ConfigError(
             "raftcache checks its invariants with assertions, and this interpreter strips them: "

@@ -68,7 +68,6 @@ class MemoryMonitor:
         return max(0, self._own_bytes_max - self.own_bytes())
 
     def has_half_reserve(self) -> bool:
-        """Returns whether at least half of the reserve is left."""
         return 2 * self.free_bytes() > memory_reserve(self.limit_bytes)
 
     def has_spare(self) -> bool:

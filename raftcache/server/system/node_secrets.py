@@ -25,10 +25,7 @@ hexadecimal digits.
 
 
 def write_admin_token(data_dir: str) -> str:
-    """Writes a new random token to `admin.token` in `data_dir`, which only this user can read, and returns its hash.
-
-    Raises: `OSError`, for example if the disk is full. No partial file is left then.
-    """
+    """Writes a new private `admin.token`, and returns its hash. Raises: `OSError`, which leaves no partial file."""
     path, token = f"{data_dir}/{ADMIN_TOKEN}", new_token(NODE_TOKEN_ID)
     # A new file, because somebody may have the old one open, or have widened its mode. This also frees its block.
     with suppress(FileNotFoundError):

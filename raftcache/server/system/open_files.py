@@ -38,16 +38,12 @@ def raise_limit() -> int:
 
 
 def open_states_max(limit: int) -> int:
-    """Returns how many replicas' LMDB databases may be open at once. They fit into `limit` file descriptors even if
-    clients use their whole share.
-    """
+    """Returns how many LMDB databases fit into `limit` file descriptors if clients use their whole share."""
     return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 
 
 def for_clients(limit: int) -> int:
-    """Returns the bound below which the file descriptors of client connections must stay. The descriptors from there up
-    to `limit`, the limit on open files, are reserved for peers, the admin port and storage.
-    """
+    """Returns the bound for clients' file descriptors. The rest of `limit` is for peers, the admin port and storage."""
     # The kernel returns the lowest free number, which tells how many are in use.
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)

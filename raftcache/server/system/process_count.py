@@ -68,9 +68,7 @@ def joined_nodes(data_dir: str) -> list[int]:
 
 
 def _has_joined(path: str) -> bool:
-    """Returns whether the node in `path` belongs to a cluster. If its identity file is unreadable, having a write-ahead
-    log counts as proof.
-    """
+    """Returns whether the node in `path` belongs to a cluster, by its identity file or else by having a log."""
     try:
         return read_identity(OsDisk(), path).cluster != NO_CLUSTER
     except (OSError, RaftCacheError):

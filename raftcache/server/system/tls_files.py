@@ -38,10 +38,7 @@ def tls_files(tls: TlsSection) -> dict[str, TlsFiles]:
 
 
 def load_node_tls(tls: TlsSection) -> NodeTls:
-    """Checks and loads all configured certificates and keys.
-
-    Raises: `ConfigError` if a file is unusable, or if the peer port would accept a client's certificate.
-    """
+    """Loads all TLS files. Raises: `ConfigError` if one is unusable, or the peer port would accept a client."""
     files = tls_files(tls)
     if not files:
         return NodeTls({}, None)

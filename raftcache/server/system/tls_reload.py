@@ -32,9 +32,7 @@ _Stamp = tuple[tuple[int, int, int], ...]
 
 
 class _ReloadedContext(ssl.SSLContext):
-    """A server's TLS context that delegates each new connection to the context `current`. A reload replaces `current`,
-    so it works even for servers that cannot change their context after they start.
-    """
+    """Delegates each new connection to `current`, so that a reload reaches servers whose context cannot change."""
 
     current: ssl.SSLContext
 
@@ -63,9 +61,7 @@ class CertificateReloader:
         self.admin_context = _ReloadedContext(ssl.PROTOCOL_TLS_SERVER) if "admin" in self._files else None
         """The TLS context for the admin port's server, which follows reloads by itself; None for plain HTTP."""
         self.expiries: dict[str, CertificateExpiry] = {}
-        """The certificate that expires first on each port, by the port's name. A Redis port is left out if it uses the
-        same files as `client`.
-        """
+        """The first certificate to expire on each port. Redis ports that share those of `client` are left out."""
         self._settings = tls
         self._clock = clock
         self._report: ReportEvent = ignore_report
@@ -91,9 +87,7 @@ class CertificateReloader:
         return min((int(expiry.not_after.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
 
     def watch(self, on_renewed: Callable[[], None], report: ReportEvent) -> None:
-        """Starts the thread that polls the files. After each successful reload, `on_renewed` is called on the event
-        loop. Events go to `report`.
-        """
+        """Starts polling the files. `on_renewed` runs on the event loop after each reload, and `report` gets events."""
         self._report = report
         if self.expiries:
             self._warn_of_expiry()

@@ -34,13 +34,9 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import READ_CLOCKS, ClockReading
 
 POLL_EVERY_NS: Final = 10_000 * NS_PER_MS
-"""The interval at which a leader polls the voters' clocks again. So it notices within this time that a wall clock was
-adjusted.
-"""
+"""How often a leader polls the voters' clocks, and so notices that a wall clock was adjusted."""
 CLOCKS_AGREE_MS: Final = 1_000
-"""If the wall clocks of the first majority to respond are closer than this, the leader does not wait for the other
-voters.
-"""
+"""If the wall clocks of the first majority are closer than this, the leader does not wait for the other voters."""
 ESTIMATES_AGREE_MS: Final = 100
 """How far a voter's estimate of the shard time may drift from the leader's before the leader corrects it. Estimates
 drift while the shard is quiesced. Each correction takes a log entry: two an hour if the clock rates differ by 50 ppm.
@@ -165,9 +161,7 @@ class ClockSync:
             self._maybe_finish(replica, poll, wait_for_all=True)
 
     def _check_estimate(self, replica: Replica, poll: ClockPoll, estimate_ms: int) -> None:
-        """Wakes a quiesced leader if a voter's estimate of the shard time has drifted too far. Only a log entry
-        corrects the estimate, and a quiesced leader proposes none (see `expiry`).
-        """
+        """Unquiesces a leader if a voter's shard time has drifted too far, because only a log entry corrects it."""
         lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
         hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
         if replica.machine is not None and replica.machine.has_ttls and not lo_ms <= estimate_ms < hi_ms:

@@ -36,9 +36,7 @@ verified before it is removed.
 """
 RENEWALS_PER_ENTRY: Final = 256
 REMOVALS_PER_TICK: Final = 512
-"""The keys removed per tick in all shards that a node leads. A million keys that expire together are gone after 200
-s.
-"""
+"""The keys removed per tick in all shards that a node leads. A million that expire together take 200 s."""
 PROPOSE_TIME_EVERY_MS: Final = 10_000
 """The interval at which an idle shard with expiring keys proposes an entry that only carries the time. The entry tells
 restarted replicas the shard time, and records any adjustment of the wall clock. A quiesced shard proposes it only after
@@ -126,9 +124,7 @@ class KeyExpirer:
                 on_due(replica.shard, now_ms)
 
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
-        """Proposes the next `Expire` command, within the shard's budget of removals for this tick. An idle shard gets
-        an empty one now and then, to advance the shard time.
-        """
+        """Proposes an `Expire` within this tick's budget. An idle shard gets empty ones, to advance its time."""
         machine = replica.machine
         if machine is None or removal.in_flight or not removal.budget_keys or not replica.is_clock_synced:
             return
@@ -172,9 +168,7 @@ class KeyExpirer:
     # --- Deferred reads -----------------------------------------------------------------------------------------------
 
     def release_reads(self, replica: Replica) -> None:
-        """Proposes a `Renew` command, whose result unblocks the leader's deferred reads. A replica has at most one
-        `Renew` in flight, with up to `RENEWALS_PER_ENTRY` keys.
-        """
+        """Proposes a `Renew` of up to `RENEWALS_PER_ENTRY` keys for the deferred reads, unless one is in flight."""
         deferred = replica.reads.deferred
         if not deferred or replica in self._renewing:
             return

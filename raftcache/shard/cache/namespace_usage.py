@@ -54,9 +54,7 @@ def node_usage(env: Env, registry: ReplicaRegistry, leaders_only: bool) -> Names
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> tuple[NamespaceTotals, int, int]:
-    """Returns `(totals, wanted bytes, wanted keys)` for the namespace `number`. The wanted amounts are the quota that a
-    recent write lacked, or 0.
-    """
+    """Returns the namespace's totals, and the bytes and keys of quota that a recent write lacked, or 0."""
     totals, demand = namespaces.totals(number), namespaces.demand[number]
     if now_ms - demand.wanted_ms < WANTED_FOR_MS:
         return totals, demand.wanted_bytes, demand.wanted_keys

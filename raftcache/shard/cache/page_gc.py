@@ -16,9 +16,7 @@ from raftcache.statemachine.model.collection_records import GARBAGE, ID_BYTES, p
 from raftcache.statemachine.operations import CollectGarbage
 
 PAGES_PER_ENTRY_MIN: Final = 256
-"""The number of pages that one log entry deletes while the backlog of unused pages is small. Deleting them takes each
-replica about 2 ms.
-"""
+"""The pages that one entry deletes while the backlog is small. That takes each replica about 2 ms."""
 
 PAGES_PER_ENTRY_MAX: Final = 4096
 """The most pages that one log entry deletes. That is more than one adds, so garbage cannot grow faster."""

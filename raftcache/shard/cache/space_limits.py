@@ -83,7 +83,6 @@ class SpaceLimiter:
         self._reset()
 
     def _reset(self) -> None:
-        """Forgets all reports and measurements."""
         self._reports: dict[NodeId, SpaceReport] = {}
         self._disk, self._memory = DelayedBudget(), DelayedBudget()
         self._overheads: dict[KeyTable, PageOverhead] = {}

@@ -34,8 +34,7 @@ COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
 """A key's cooldown doubles if the key is recalled again within this time after its last cooldown ended."""
 COOLDOWNS_MAX: Final = 65_536
-"""The most cooldowns of recalled keys that one node remembers, in about 20 MB. Beyond it, a shard forgets its oldest.
-"""
+"""A node remembers this many cooldowns, in about 20 MB. Beyond that, a shard forgets its oldest."""
 
 
 class _KeyHolders:
@@ -99,9 +98,7 @@ class CachedKeyTable:
         delegation.client.count(copies=1)
 
     def drop(self, delegation: Delegation, key: bytes) -> None:
-        """Records that the client with `delegation` no longer caches `key`. A copy that is being recalled stays tracked
-        until the client acknowledges the recall.
-        """
+        """Forgets the client's copy of `key`. One that is being recalled stays until that is acknowledged."""
         if delegation.keys.pop(key, None) is not None:
             holders = self._holders[delegation.namespace, key]
             holders.delegations.remove(delegation)

@@ -22,8 +22,7 @@ class CachedSlots:
     def __init__(self, ownership: SlotOwnership, proposals: InternalProposals, elected_ns: int) -> None:
         """The grace period counts from `elected_ns`, which must not lie before this leader's election."""
         self.inherited = decode_slots(ownership.cached_slots)
-        """The slots in which clients may still hold copies from earlier leaders. It is emptied after the grace period.
-        """
+        """The slots in which clients may hold copies from earlier leaders, until the grace period ends."""
         self.recorded: set[Slot] = set()
         """The slots that this leader has listed in the log as cached. It lets clients cache keys only in these."""
         self.is_proposing = False
@@ -37,9 +36,7 @@ class CachedSlots:
         self._proposals = proposals
 
     def tick(self, now_ns: int) -> None:
-        """Allows a failed proposal to be retried. After the grace period, it forgets the slots cached under earlier
-        leaders.
-        """
+        """Allows a failed proposal to be retried, and forgets the slots of earlier leaders after the grace period."""
         self.has_failed = False
         if now_ns >= self._grace_ends_ns:
             self.inherited.clear()
@@ -77,5 +74,4 @@ def encode_slots(slots: set[Slot]) -> bytes:
 
 
 def decode_slots(bitmap: bytes) -> set[Slot]:
-    """Returns the hash slots whose bits are set in `bitmap`."""
     return {Slot(8 * at + bit) for at, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1}

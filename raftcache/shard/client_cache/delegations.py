@@ -31,22 +31,16 @@ CLIENT_UNSENT_BYTES_MAX: Final = 256 << 10
 NODE_UNSENT_BYTES_MAX: Final = 32 << 20
 """Requests to cache a key are refused while this many bytes in all wait to be sent to the node's caching clients."""
 SLOW_ACKNOWLEDGEMENT_NS: Final[int] = 50 * NS_PER_MS
-"""A client counts as slow if it takes longer than this to acknowledge a recall. This is the duration of some tens of
-writes.
-"""
+"""A client that takes longer to acknowledge a recall is slow. This is the duration of some tens of writes."""
 SLOW_RECALLS_MAX: Final = 2
-"""A client must stop caching after this many slow recalls in a row. A single slow recall may be due to a garbage
-collection.
-"""
+"""A client must stop caching after this many slow recalls in a row. One may be due to a garbage collection."""
 SLOW_PENALTY_NS: Final[int] = 60_000 * NS_PER_MS
 """How long a client may cache nothing from this node after it was repeatedly slow to drop keys."""
 
 
 @dataclass(slots=True)
 class GrantNotice:
-    """Tells a client that it may serve its copies for `valid_ms`. The period starts at `extend_at`, the time on the
-    client's clock at which it asked.
-    """
+    """Lets a client serve its copies for `valid_ms` from `extend_at`, the time on its clock at which it asked."""
 
     extend_at: float
     valid_ms: int
@@ -107,9 +101,7 @@ class CacheTotals(CacheUsage):
         super().__init__()
         self.by_user: dict[UserId, CacheUsage] = {}
         self.cooldowns = 0
-        """The number of cooldowns that the leaders track. A cooldown is the time after a recall during which no client
-        may cache the key.
-        """
+        """The number of keys that no client may cache for now, because they were just recalled."""
         self.recalls = 0
         self.recalls_in_tick = 0
         self.revocations = 0
@@ -118,9 +110,7 @@ class CacheTotals(CacheUsage):
 
 
 class CachingClient:
-    """A client that caches keys of the shards that this node leads. It stands for one gRPC stream, and outlives that
-    stream for as long as the client may still answer reads from its cache.
-    """
+    """One gRPC stream of a client that caches keys. It outlives the stream while the client may still serve copies."""
 
     def __init__(
         self,
@@ -183,15 +173,11 @@ class CachingClient:
             usage.unsent_bytes += unsent_bytes
 
     def may_connect(self, clients_max: int) -> bool:
-        """Returns whether this client may connect. The node allows `clients_max` caching clients, and the client's user
-        must be below its share of them.
-        """
+        """Returns whether the client fits into `clients_max`, and into its user's share of that."""
         return self._has_share(by_user=self._user_usage.clients, total=self._totals.clients, limit=clients_max)
 
     def may_fetch(self, copies_max: int) -> bool:
-        """Returns whether the client may request another copy. `copies_max` is the node's limit. The client must have
-        less than a quarter of it, and the client's user must be below the per-user share.
-        """
+        """Returns whether the client has less than a quarter of `copies_max`, and its user less than its share."""
         own, by_user, total = [max(of.copies, of.fetches) for of in (self.usage, self._user_usage, self._totals)]
         return 4 * own < copies_max and self._has_share(by_user=by_user, total=total, limit=copies_max)
 
@@ -206,9 +192,7 @@ class CachingClient:
         return by_user < allowance(limit, total - by_user, self._user)
 
     def on_disconnected(self) -> None:
-        """Notes that the client's stream has ended. Writes to its cached keys still wait, because it may not have
-        noticed, and may go on answering reads from its cache.
-        """
+        """Notes the end of the stream. Writes to its keys still wait, because the client may not have noticed."""
         self.count_unsent(-self.usage.unsent_bytes)
         self.is_connected = False
 
@@ -239,9 +223,7 @@ class Delegation:
         and gets no new copies.
         """
         self.keys: dict[bytes, int] = {}
-        """The keys that the client caches or has requested. A cached key maps to 0, and a key that the client still
-        waits for maps to the request's number.
-        """
+        """The keys that the client has requested, with the number of the request, or 0 once they are cached."""
         self.recalls: deque[RecallNotice] = deque()
         """The unacknowledged recalls, oldest first."""
         self.recalls_sent = 0

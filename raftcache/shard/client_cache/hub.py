@@ -40,16 +40,12 @@ class DelegationUpdate:
 
 
 class ClientCacheHub:
-    """Serves the clients that cache keys of the shards that this node leads. There is one per node, used only on the
-    event loop.
-    """
+    """Serves the clients that cache keys of the shards that this node leads. It is used only on the event loop."""
 
     def __init__(
         self, context: CacheContext, lifecycle: ReplicaLifecycle, on_keys_read: Callable[[Replica], None]
     ) -> None:
-        """`on_keys_read(replica)` must tell the shard's other replicas which keys were read, for their eviction
-        policies.
-        """
+        """`on_keys_read(replica)` must tell the eviction policies of the other replicas which keys were read."""
         self.totals = context.totals
         self.clients: dict[bytes, CachingClient] = {}
         self.leaders: dict[ShardId, CacheLeader] = {}
@@ -149,7 +145,6 @@ class ClientCacheHub:
             self._add_leader(replica, elected_ns)
 
     def leader_of(self, replica: Replica) -> CacheLeader | None:
-        """Returns the current `CacheLeader` of `replica`, or None if it has none."""
         leader = self.leaders.get(replica.shard)
         return leader if leader is not None and leader.is_current else None
 
@@ -236,6 +231,5 @@ class ClientCacheHub:
         self._context.ready_queue.schedule_turn()
 
     def _on_notice(self, client: CachingClient) -> None:
-        """Schedules a turn that sends the queued notices of `client`."""
         self._to_flush[client] = None
         self._context.ready_queue.schedule_turn()

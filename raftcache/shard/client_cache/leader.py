@@ -171,9 +171,7 @@ class CacheLeader:
     # --- Delegations --------------------------------------------------------------------------------------------------
 
     def admit(self, delegation: Delegation, now_ns: int) -> str:
-        """Registers `delegation` and returns "", or returns why it is refused. The client may serve copies only after
-        its first extension has been granted too.
-        """
+        """Registers `delegation`, which is valid from its first extension on. Returns "", or why it is refused."""
         reason = "limit" if delegation.client in self.copies.delegations else self._refusal_reason(delegation, now_ns)
         if not reason:
             delegation.expires_ns = now_ns + self._duration_ms * NS_PER_MS

@@ -64,16 +64,12 @@ class _ExpectedRetry:
         self.refused_ns = 0
         """The time of the latest refusal."""
         self.since_ns = _NEVER
-        """When the first refused write began to wait, for the metrics. A write to several slots is recorded only under
-        its first slot.
-        """
+        """When the first refused write began to wait, for the metrics. A write counts only for its first slot."""
         self.awaits_grace = False
 
 
 class RecallGate:
-    """A leader's `KeyGate`. It keeps each write out of the log until no client can serve a copy of the written keys.
-    Such a waiting write is *set aside*.
-    """
+    """A leader's `KeyGate`. It *sets aside* each write until no client can serve a copy of the written keys."""
 
     def __init__(
         self,
@@ -179,9 +175,7 @@ class RecallGate:
         self._add(write)
 
     def _wait_for_namespaces(self, request: Request, written: WrittenNamespaces) -> bool:
-        """For a write to whole namespaces, ends their delegations and holds `request` back while clients may still
-        serve copies. Returns whether it held it back.
-        """
+        """Ends the delegations of the namespaces that `request` writes as a whole, and returns whether it must wait."""
         write = _WaitingWrite(request, written, self._clock.monotonic_ns())
         write.awaits_grace = bool(self._slots.inherited) and any(
             not is_pinned(number) and written.includes(number, share.namespace.name)
@@ -193,7 +187,6 @@ class RecallGate:
         return True
 
     def _add(self, write: _WaitingWrite) -> None:
-        """Adds `write` to the waiting writes, and schedules their next check."""
         self._waiting[write.request] = write
         for slot in write.slots:
             self._waiting_by_slot[slot] = self._waiting_by_slot.get(slot, 0) + 1
@@ -241,9 +234,7 @@ class RecallGate:
         return ready
 
     def _must_wait(self, write: _WaitingWrite, now_ns: int) -> bool:
-        """Returns whether `write` could still make a copy stale. If it writes whole namespaces, this also ends their
-        delegations.
-        """
+        """Returns whether `write` could make a copy stale, and ends the delegations of namespaces that it covers."""
         written, copies = write.written, self._copies
         in_grace_period = write.awaits_grace and bool(self._slots.inherited)
         if isinstance(written, WrittenKeys):
@@ -272,9 +263,7 @@ class RecallGate:
         self._pending.reply(write.request, refusal, self._machine.shard)
 
     def tick(self, now_ns: int) -> None:
-        """Forgets the waiting writes that already have a reply, such as a timeout, and the refusals older than
-        `RETRY_EXPECTED_NS`. It also makes the next `take_ready` check all remaining writes.
-        """
+        """Forgets answered writes and old refusals, and has the next `take_ready` check all other writes."""
         for write in [write for write in self._waiting.values() if write.request.replied]:
             self._forget(write)
         for slot, retry in list(self._refused.items()):

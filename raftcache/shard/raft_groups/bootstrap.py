@@ -31,9 +31,7 @@ FIRST_TERM = Term(1)
 
 
 def session_limits(limits: LimitsSection) -> dict[str, int]:
-    """Returns the limits on sessions, by name. A cluster stores them at its creation and never changes them, because
-    state machines with different limits would diverge.
-    """
+    """Returns the limits on sessions by name. A cluster never changes them, or its replicas would diverge."""
     return {
         "session_window": limits.session_window,
         "session_reply_bytes_max": limits.session_reply_bytes_max,

@@ -80,9 +80,7 @@ class LeaderTransfers:
         space_guard: SpaceGuard,
         prepare: Callable[[Replica, Callable[[], None]], None],
     ) -> None:
-        """`prepare(leader, start)` is called before each transfer. It calls `start` to begin the transfer, either at
-        once or when clients have dropped their copies.
-        """
+        """Before each transfer, `prepare(leader, start)` must call `start` once clients have dropped their copies."""
         self._prepare = prepare
         self.is_sending: Callable[[Replica], bool] = lambda _: False
         """Returns whether a leader is in the middle of a snapshot. The engine sets it."""
@@ -208,9 +206,7 @@ class LeaderTransfers:
         return to
 
     def drain(self) -> int:
-        """Starts to transfer every leadership away because this node is shutting down, and returns how many are still
-        here. Call it repeatedly until it returns 0 or time runs out.
-        """
+        """Starts to transfer every leadership for a shutdown, and returns how many are left. Call it repeatedly."""
         self.draining = True
         left = 0
         for replica in self._registry.replicas.values():
@@ -405,7 +401,6 @@ class LeaderTransfers:
             self._offer_leadership(replica, others)
 
     def _is_better_node(self, there: PeerHealth) -> bool:
-        """Returns whether a node with the health `there` is a better place for leaders than this one."""
         faster = is_much_slower(here_ns=self._latency.current_ns(), there_ns=there.latency.current_ns)
         if self._latency.outpaced and not faster:
             faster = outpaces(there.latency, slow_ns=self._latency.steady_ns())

@@ -48,9 +48,7 @@ NEVER = 1 << 62
 BACKOFF_TICKS_MIN = 10
 """The shortest backoff (1 s) between two attempts to open or rebuild a replica."""
 BACKOFF_TICKS_MAX = 600
-"""The longest backoff (1 min) between two attempts to open or rebuild a replica. It is reached if the disk is full or
-every attempt fails alike.
-"""
+"""The longest backoff (1 min) for opening or rebuilding a replica, as on a full disk or after repeated failures."""
 
 
 @dataclass(slots=True)
@@ -90,9 +88,7 @@ class ReplicaLifecycle:
         self._rebuild_ticks: dict[ReplicaId, int] = {}
         """The tick at which each stopped replica is rebuilt next."""
         self._match_failed = False
-        """Whether a full disk kept the node from creating or destroying replicas to match the cluster metadata. It then
-        retries every second.
-        """
+        """Whether a full disk has kept replicas from being created or destroyed. That is retried every second."""
 
     def open_all(self) -> Iterator[None]:
         """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
@@ -146,9 +142,7 @@ class ReplicaLifecycle:
         ]
 
     def leaderless(self) -> list[ShardId]:
-        """Returns the shards whose replica on this node knows no leader. Replicas that are joining or leaving their
-        group do not count, nor do shards without slots.
-        """
+        """Returns the shards with slots whose replica here knows no leader, unless it is joining or leaving."""
         return [
             replica.shard
             for replica in self._registry.replicas.values()
@@ -486,9 +480,7 @@ class ReplicaLifecycle:
             self.stop(replica, error)
 
     def stop(self, replica: Replica, error: BaseException) -> None:
-        """Stops a replica until the node restarts, because of the bug that raised `error`, and fails its requests. The
-        node's other replicas go on.
-        """
+        """Stops one replica until the node restarts, because of the bug that raised `error`, and fails its requests."""
         replica.stop(f"{type(error).__name__}: {error}")
         self._log.drop(replica)
         replica.fail_requests(Unavailable(f"shard {replica.shard} stopped on this node: {replica.stopped}"))

@@ -24,9 +24,7 @@ SLOW_NS = 100 * NS_PER_MS
 long on a healthy disk.
 """
 STUCK_NS = 5_000 * NS_PER_MS
-"""The log latency from which a disk counts as stuck, however slow the other nodes' disks are. Such a node gets no new
-replicas.
-"""
+"""From this latency a disk counts as stuck, however slow the others are. Its node gets no new replicas."""
 SLOWER_FACTOR = 4
 """A leadership moves to a node whose log is at least this many times as fast.
 
@@ -159,16 +157,12 @@ def is_much_slower(*, here_ns: int, there_ns: int) -> bool:
 
 
 def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
-    """Returns whether one node's log is far faster than another's. `fast` is the first node's report, and `slow_ns` is
-    the duration of the other's fastest recent sync.
-    """
+    """Returns whether the log of the report `fast` is far faster than one whose best recent sync took `slow_ns`."""
     return fast.measured and slow_ns >= OUTPACED_NS and slow_ns >= OUTPACED_FACTOR * fast.current_ns
 
 
 def may_return_to_preferred(*, here: LatencyReport, preferred: LatencyReport) -> bool:
-    """Returns whether a shard's leadership may move back from this node to the node that should normally lead it
-    (`preferred`). That node's log must be fast enough that the leadership would stay there.
-    """
+    """Returns whether the log of the `preferred` node is fast enough that a leadership would stay there."""
     if outpaces(here, slow_ns=2 * preferred.steady_ns):
         return False
     sound = preferred.worst_ns < SLOW_NS or preferred.worst_ns <= SLOWER_FACTOR // 2 * here.worst_ns

@@ -47,9 +47,7 @@ def partition_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Returns the backlog `held` without superseded acknowledgements, so that it does not grow. It keeps every `Ready`
-    that needs a sync. Of the others, it keeps only the newest of each replica.
-    """
+    """Bounds the backlog `held`: of the `Ready`s that need no sync, it keeps only each replica's newest."""
     kept: list[ReplicaReady] = []
     has_newer_ack: set[ReplicaId] = set()
     for replica, ready in reversed(held):

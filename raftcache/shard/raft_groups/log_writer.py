@@ -64,13 +64,9 @@ class LogWriter:
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
         self.saves_space = False
-        """Whether the disk is nearly full. Even a short log then moves its entries out of mostly unneeded segments, so
-        that those files can be deleted.
-        """
+        """Whether the disk is so full that even a short log moves its entries out of mostly unneeded segments."""
         self.starved_reason = ""
-        """Why the log must behave as if it were full although it is not, or "". `SpaceGuard` sets it when disk space or
-        memory is nearly gone.
-        """
+        """Why `SpaceGuard` has the log behave as if it were full, for lack of disk space or memory, or ""."""
         self.syncing = False
         """Whether a thread is writing or syncing the log. Nothing else may touch the log meanwhile."""
         self.latency = LogLatency(
@@ -124,9 +120,7 @@ class LogWriter:
         self._batch = [(other, ready) for other, ready in self._batch if other is not replica]
 
     def write_later(self, write: ReplicaWrite) -> None:
-        """Queues a log compaction for the next batch, in place of any that is queued for the same replica. No Raft
-        message waits for this write.
-        """
+        """Queues a log compaction in place of the replica's previous one. No Raft message waits for it."""
         self._compactions[write.replica] = write
 
     def cut_at_damage(self, replica_id: ReplicaId) -> None:
@@ -137,9 +131,7 @@ class LogWriter:
         self.wal.cut_at_damage(replica_id)
 
     def between_syncs(self, name: str, action: Callable[[], None]) -> None:
-        """Runs `action` on the event loop as soon as no write or sync of the log is in flight. A later action with the
-        same `name` replaces it if it has not run yet.
-        """
+        """Runs `action` on the event loop once the log is idle, unless a later one of that `name` replaces it."""
         if not self._closed:
             self._between_syncs[name] = action
             self._ready_queue.schedule_turn()
@@ -149,9 +141,7 @@ class LogWriter:
         self.between_syncs(name, partial(self._run_disk_work, work, done, others=True))
 
     def close(self) -> None:
-        """Discards the unwritten batch and the waiting actions. The callback of a finished sync may still run
-        afterwards, and does nothing.
-        """
+        """Discards the unwritten batch and the waiting actions. The callback of a last sync then does nothing."""
         self._batch.clear()
         self._between_syncs.clear()
         self._closed = True
@@ -275,9 +265,7 @@ class LogWriter:
             return passing, self._write([], passing)
 
     def _hold_back(self, batch: list[ReplicaReady], free_bytes: int) -> list[ReplicaReady]:
-        """Returns the part of `batch` that may be written with only `free_bytes` left in the log. The other entries,
-        and the messages that depend on them, go back into the next batch.
-        """
+        """Returns the part of `batch` that may use the last `free_bytes`, and puts the rest into the next batch."""
         entitled_to = allocate_reserve(batch, free_bytes)
         passing: list[ReplicaReady] = []
         held: list[ReplicaReady] = []

@@ -27,9 +27,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth
 
 POLL_EVERY_TICKS = 10
-"""Ticks (1 s) between two polls of the other nodes' health. A disk can fill within seconds, and a poll takes a few
-bytes.
-"""
+"""The other nodes are polled once a second. A disk can fill within seconds, and a poll takes a few bytes."""
 POLL_TIMEOUT_NS = 1_000 * NS_PER_MS
 
 
@@ -50,9 +48,7 @@ class StallProbe:
 
 
 class PeerHealthMonitor:
-    """Polls the health of the other nodes, and makes each leader on this node refuse writes while no majority of its
-    voters has space for them. There is one per node, used only on the event loop.
-    """
+    """Polls the other nodes, and has each leader here refuse writes while no majority has space for them."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, space_guard: SpaceGuard) -> None:
         self._space_guard = space_guard

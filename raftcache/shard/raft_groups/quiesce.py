@@ -181,9 +181,7 @@ class Quiescer:
         respond(groups.encode_response(refusing))
 
     def _agrees(self, replica: Replica, node: NodeId, term: Term, index: Index) -> bool:
-        """Returns whether a follower matches the coalesced heartbeat from `node`: its leader is on that node, it is
-        caught up at `term` and `index`, and it needs nothing else from that leader.
-        """
+        """Returns whether a follower is led from `node`, is at `term` and `index`, and needs nothing from there."""
         raft, machine = replica.raft, replica.machine
         if replica.stopped or machine is None or self._registry.node_of(raft.leader) != node:
             return False

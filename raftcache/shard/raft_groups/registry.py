@@ -43,9 +43,7 @@ class ReplicaRegistry:
         self.metadata = ClusterMetadata(metadata.cluster, 0)
         """The newest cluster metadata that this node has seen."""
         self.restoring = False
-        """Whether a backup is being restored into the cluster. It caches `ClusterMetadata.restoring`, which every
-        request checks.
-        """
+        """A copy of `ClusterMetadata.restoring`, because every request checks it."""
         self.replicas: dict[ReplicaId, Replica] = {}
         """All replicas that run on this node, by id."""
         self.active: dict[ReplicaId, Replica] = {}
@@ -54,17 +52,13 @@ class ReplicaRegistry:
         """The shards for which the cluster metadata lists a replica on this node."""
         self._timers = env.timers
         self._round_robin_shares: dict[int, dict[int, list[Replica]]] = {}
-        """The cache of `round_robin`: `[every][shard % every]` lists the replicas that are due together. It is cleared
-        when a replica is added or removed.
-        """
+        """The results of `round_robin` by `[every][shard % every]`, until a replica is added or removed."""
         self._network = env.network
         self._rpc = env.rpc
         self._random = env.random
         self._by_shard: dict[ShardId, Replica] = {}
         self._replica_nodes: dict[ReplicaId, NodeId] = {}
-        """The node of each known replica. It comes from the cluster metadata or, for a replica newer than that, from
-        the node that its messages came from.
-        """
+        """The node of each replica, by the cluster metadata or else by the origin of its messages."""
         self._listed: set[ReplicaId] = set()
         self.owners: dict[ShardId, SlotRanges] = {}
         """The slots of each shard that has any, ordered by shard id. It may be ahead of `metadata`: it reflects a split
@@ -99,9 +93,7 @@ class ReplicaRegistry:
             self._leader_hints = {shard: node for shard, node in self._leader_hints.items() if node in metadata.nodes}
 
     def on_shard_closed(self, shard: ShardId, first_child: ShardId) -> None:
-        """Routes the slots of `shard`, which a split has closed, to its children, without waiting for the catalog to
-        record that. It does nothing unless this node's cluster metadata lists that split.
-        """
+        """Routes a closed parent's slots to its children ahead of the catalog, if the metadata lists that split."""
         split = listed_split(self.metadata, shard, first_child)
         if split is not None and shard not in self._closed:
             self._closed[shard] = split
@@ -135,9 +127,7 @@ class ReplicaRegistry:
         return listed is None or shard == CATALOG_SHARD or shard in self.owners
 
     def forget_unlisted(self) -> None:
-        """Forgets the location of each replica that the cluster metadata no longer lists, unless the replica is still a
-        member of a Raft group on this node.
-        """
+        """Forgets where the replicas are that neither the metadata nor a Raft group on this node lists."""
         if len(self._replica_nodes) == len(self._listed):
             return
         members = {peer for replica in self._by_shard.values() for peer in members_of(replica.raft.configuration)}
@@ -147,9 +137,7 @@ class ReplicaRegistry:
 
     @property
     def removed(self) -> bool:
-        """Whether the newest cluster metadata no longer lists this node. It is False if the node has lost its copy of
-        the metadata (epoch 0).
-        """
+        """Whether the cluster metadata no longer lists this node. It is False if the metadata is lost (epoch 0)."""
         return self.node not in self.metadata.nodes and self.metadata.epoch > 0
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
@@ -205,9 +193,7 @@ class ReplicaRegistry:
         return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]
 
     def nodes(self) -> list[NodeId]:
-        """Returns all known nodes, sorted: those in the cluster metadata and, in case that was lost, those that Raft
-        messages came from.
-        """
+        """Returns the sorted nodes of the metadata and, in case that was lost, the senders of Raft messages."""
         return sorted({*self.metadata.nodes, *self._replica_nodes.values()})
 
     def node_name_of(self, replica_id: ReplicaId) -> str:
@@ -216,7 +202,6 @@ class ReplicaRegistry:
         return entry.name if entry is not None else f"the node of replica {replica_id}"
 
     def node_of(self, replica_id: ReplicaId) -> NodeId | None:
-        """Returns the node that has the replica, or None if that is unknown."""
         return self._replica_nodes.get(replica_id)
 
     def check_sender(self, replica_id: ReplicaId, node: NodeId) -> bool:

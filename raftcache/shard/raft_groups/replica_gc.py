@@ -30,9 +30,7 @@ is usually enough.
 
 
 class ReplicaGc:
-    """Asks Raft groups whether they have removed the *unlisted* replicas: those on this node that the cluster metadata
-    no longer lists. `ReplicaLifecycle` owns it.
-    """
+    """Asks Raft groups whether they have removed the local replicas that the cluster metadata no longer lists."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
         """`on_left` is called when a group has confirmed a removal; `collectable` then returns that replica."""
@@ -41,9 +39,7 @@ class ReplicaGc:
         self._on_left = on_left
         self._timers = env.timers
         self.unconfirmed: dict[ReplicaId, ShardId] = {}
-        """Maps local replicas that the cluster metadata no longer lists to their shards, until a leader confirms their
-        removal.
-        """
+        """The shard of each unlisted local replica, until its leader confirms the removal."""
         self._left: set[ReplicaId] = set()
 
     def start_timers(self) -> None:

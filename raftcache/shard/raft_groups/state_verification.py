@@ -84,7 +84,5 @@ class VerificationQueue:
         self._start_next()
 
     def _is_waiting(self, replica: Replica) -> bool:
-        """Returns whether `replica` still needs verification: it still runs here, and no snapshot has replaced its
-        state.
-        """
+        """Returns whether `replica` still runs here, and no snapshot has replaced its unverified state."""
         return self._registry.is_running(replica) and replica.is_verifying

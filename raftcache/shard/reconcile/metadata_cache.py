@@ -74,9 +74,7 @@ class MetadataCache:
         return metadata_patch.apply_patch(old, patch, epoch)
 
     def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
-        """If the cached metadata is `in_doubt`, starts a linearizable read of the catalog to confirm that it is
-        current. It is called at every tick.
-        """
+        """Starts a linearizable read of the catalog if the cached metadata is `in_doubt`. Call it at every tick."""
         if self.in_doubt and self.newest.epoch and not self._is_confirming:
             self._is_confirming = True
             document.update(lambda metadata: metadata, self._on_confirming_read)

@@ -46,9 +46,7 @@ OWN_ENTRY_EVERY_TICKS = 50
 
 
 class Reconciler:
-    """Carries out the membership changes that the cluster metadata asks for, one step at a time, in the shards that
-    this node leads. It also repairs groups that disagree with the metadata.
-    """
+    """Changes and repairs the members of the groups that this node leads, one step at a time."""
 
     def __init__(
         self,

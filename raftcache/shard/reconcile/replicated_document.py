@@ -57,10 +57,7 @@ def pack_document(document: VersionedDocument) -> bytes:
 
 
 def unpack_document(payload: bytes) -> tuple[bytes, int]:
-    """Reverses `pack_document`, and returns `(encoded document, epoch)`.
-
-    Raises: `struct.error` if `payload` is too short.
-    """
+    """Returns the document and the epoch from `pack_document`. Raises: `struct.error` if `payload` is too short."""
     return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
@@ -205,9 +202,7 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
-        """Replaces `current` with `changed` by compare-and-swap. `done` gets the new document, an error, or None if
-        another change came first.
-        """
+        """Swaps `current` for `changed`. `done` gets the new document, an error, or None after a lost race."""
         epoch, patch = current.epoch + 1, self._cache.patch_between(current, changed)
         # Cache what the other nodes will decode from the patch, and not `changed` itself.
         outcome = self._cache.patched(current, patch, epoch)
@@ -333,9 +328,7 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
 
     def changes_since(self, epoch: int) -> DocumentChanges | None:
-        """Returns the changes that update a node from version `epoch`, or None if that node is up to date. They are
-        sent as recent patches if possible, and otherwise as the whole document.
-        """
+        """Returns the patches since `epoch`, or else the whole document, or None if nothing has changed."""
         newest = self._cache.newest
         if newest.epoch <= epoch:
             return None
@@ -389,7 +382,6 @@ class ReplicatedDocument(Generic[D]):
             self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 
     def _pull(self) -> None:
-        """Pulls from a random other node, a connected one if possible."""
         others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
             connected = [node for node in others if self._env.network.connected(node)]

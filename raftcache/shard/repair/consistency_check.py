@@ -71,9 +71,7 @@ class ConsistencyCheck:
         self._matched_majority_at: dict[ReplicaId, Index] = {}
         """For each replica of a shard led here, the last log index at which it had the state of the majority."""
         self._rebuilt_at: dict[ReplicaId, Index] = {}
-        """The local replicas that were rebuilt, each with the log index at which it differed from the majority. A
-        replica is removed here once it agrees again.
-        """
+        """The index at which each rebuilt local replica differed from the majority, until it agrees again."""
         self._verified_at: dict[ReplicaId, Index] = {}
         """The local replicas that have checked their own state for damage, each with the log index at which the state
         hashes differed. A replica does so when no hash has a majority. It is removed here once it agrees again.
@@ -131,7 +129,6 @@ class ConsistencyCheck:
                 self._env.rpc.call(node, STATE_SUMMARY, request, partial(on_response, member))
 
     def _node_of(self, leader: Replica, member: ReplicaId) -> NodeId | None:
-        """Returns the node of a member of the leader's group, or None if it is unknown."""
         return self._registry.node if member == leader.replica_id else self._registry.node_of(member)
 
     def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, StateSummary]) -> None:

@@ -101,9 +101,7 @@ class LogRefill:
         self._timers = env.timers
 
     def tick(self) -> None:
-        """Advances the refills, and saves changed vote floors. Replicas with neither a state machine nor a leader tell
-        their peers where their logs end.
-        """
+        """Advances the refills, saves changed vote floors, and offers the logs of replicas without state and leader."""
         offer_due = self._timers.is_due(OFFER_EVERY_TICKS)
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
@@ -255,9 +253,7 @@ class LogRefill:
                 self._env.rpc.call(node, OFFER_LOG, offer, ignore_response)
 
     def on_offer(self, offer: LogOffer) -> None:
-        """Serves `OFFER_LOG`: makes a local replica fetch the entries of a peer that has no state machine. The replica
-        does so only if it has a state machine, no leader, and a less up-to-date log.
-        """
+        """Serves `OFFER_LOG`. A replica fetches the entries if it has a state, no leader and an older log."""
         replica = self._registry.replicas.get(offer.to)
         if replica is None or replica.shard != offer.shard or replica.stopped or replica.machine is None:
             return
@@ -302,13 +298,10 @@ class LogRefill:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _read(self, pieces: list[ReplicaLog], span: TermSpan) -> list[LogEntry]:
-        """Reads a size-limited batch of entries from the start of `span`, out of the log or remnant in `pieces` that
-        holds them. The list is empty if none does.
-        """
+        """Reads a page of entries from the start of `span`, or none if no log or remnant in `pieces` holds them."""
         return read_span(pieces, span, self._env.settings.raft.committed_bytes_max_per_ready)
 
     def _refill_of(self, replica: Replica) -> _Refill:
-        """Returns the replica's refill, and starts one if it has none."""
         refill = self._refills.get(replica.replica_id)
         if refill is None or refill.replica is not replica:
             refill = self._refills[replica.replica_id] = _Refill(replica)

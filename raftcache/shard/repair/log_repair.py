@@ -38,9 +38,7 @@ class LogRepair:
         self._report_damage()
 
     def on_segment_checked(self, check: SegmentCheck) -> bool:
-        """Starts to repair a segment if the finished `check` has found damage. Returns False if there is none, or if
-        the segment was to be deleted anyway.
-        """
+        """Starts to repair any damage that `check` has found in a needed segment, and returns whether it did."""
         known = len(self._wal.damage)
         if check.damage is not None:
             self._wal.mark_damaged(check.number, check.damage)

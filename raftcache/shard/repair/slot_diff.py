@@ -36,9 +36,7 @@ class SlotDiff:
         self._saved_hashes = {shard: each for shard, each in self._saved_hashes.items() if self._registry.local(shard)}
 
     def saved_hashes(self, request: SlotHashesRequest) -> list[int] | None:
-        """Serves `SLOT_HASHES`: returns each slot's hash as of the requested consistency check. Only the hashes of the
-        shard's latest check on this node are kept, so it returns None for any other check.
-        """
+        """Serves `SLOT_HASHES`. It returns None for any consistency check but the shard's latest on this node."""
         saved = self._saved_hashes.get(request.shard)
         if saved is None or saved[0] != request.index:
             return None
@@ -48,9 +46,7 @@ class SlotDiff:
         return hashes
 
     def report(self, shard: ShardId, index: Index, members: list[ReplicaId]) -> None:
-        """Asks the replicas `members` for their slot hashes as of `index`, and emits an event that lists the slots that
-        differ. It emits nothing unless all of them send hashes.
-        """
+        """Emits an event with the slots whose hashes differ at `index`, provided that all `members` send theirs."""
 
         def on_done(responses: dict[NodeId, list[int] | RaftCacheError | None]) -> None:
             tables = [hashes for hashes in responses.values() if isinstance(hashes, list)]

@@ -64,9 +64,7 @@ class _ResultReader:
         return next(self._single_results)
 
     def next_many(self, count: int) -> Result | Unavailable:
-        """Returns one result for the next `count` puts. If their results cannot be expressed as one, it returns an
-        error that asks the sender to retry them singly.
-        """
+        """Returns the common result of the next `count` puts, or else an error that asks for single retries."""
         if not self._singles_left:
             result = self._results[self._position]
             if isinstance(result, PutManyResult) and result.count == count:

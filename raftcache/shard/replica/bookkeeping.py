@@ -29,9 +29,7 @@ class ReplicaSpace:
 
 @dataclass(slots=True)
 class ElectionHistory:
-    """What the events and metrics about elections need to know of one replica: its last observed Raft role and leader,
-    and counts of campaigns and leader changes. `election_events` writes all fields.
-    """
+    """A replica's last observed role and leader, and its counts of elections. `election_events` writes all fields."""
 
     role: RaftRole = RaftRole.FOLLOWER
     role_since_ns: int = 0

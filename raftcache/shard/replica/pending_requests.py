@@ -49,9 +49,7 @@ class ReadCounts:
 
 
 class PendingRequests:
-    """All requests on this node that wait for a reply. It gives each request exactly one reply, enforces deadlines, and
-    batches the replies by sink. It is used only on the event loop.
-    """
+    """All requests on this node that wait for their one reply. It is used only on the event loop."""
 
     def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
         """`schedule_turn` must make the engine run again soon, to deliver queued replies and make retries."""
@@ -77,9 +75,7 @@ class PendingRequests:
         return len(self._sinks)
 
     def add(self, request: Request, sink: ReplySink, owner: int = NO_OWNER) -> tuple[Share, Share]:
-        """Registers a request, and returns its `shares`. `sink` gets exactly one reply to it, at the latest one tick
-        after its deadline.
-        """
+        """Registers a request, and returns its `shares`. `sink` gets its reply within a tick of its deadline."""
         assert not request.replied, f"a request is submitted twice: {request}"
         self._sinks[request] = sink
         shares = self._shares.get(owner)

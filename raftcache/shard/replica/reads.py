@@ -64,9 +64,7 @@ _PARKED: Final = -1
 
 
 class PendingReads:
-    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served. A *round* is
-    one request to Raft for a read index, which a batch of reads shares.
-    """
+    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served."""
 
     def __init__(
         self,
@@ -84,9 +82,7 @@ class PendingReads:
         `wake` must have `serve` called soon.
         """
         self.needs_reroute = False
-        """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
-        go to the next leader.
-        """
+        """Whether Raft has refused a round for lack of a leader, so that the queued reads must go to the next."""
         self._limit = InFlightLimit(batches_min=env.settings.read_rounds_in_flight_max, batches_per_ms=ROUNDS_PER_MS)
         self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
@@ -243,7 +239,6 @@ class PendingReads:
         self._readable.extend(reads)
 
     def can_serve(self) -> bool:
-        """Returns whether any read is ready to be served."""
         return bool(self._readable)
 
     def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
@@ -321,7 +316,6 @@ class PendingReads:
         return size
 
     def _count_served(self, count: int, *, stale: bool) -> None:
-        """Counts served reads for the metrics: as stale, or by the role of this replica."""
         counts = self._pending.read_counts
         if stale:
             counts.stale += count
@@ -331,9 +325,7 @@ class PendingReads:
             counts.by_follower += count
 
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
-        """Returns whether the read must wait for a log entry, such as one that renews a sliding TTL or makes an expiry
-        final. If so, the read is deferred, or redirected to the leader.
-        """
+        """Defers or redirects a read that needs a log entry, and returns whether it did."""
         operation, renewal = request.operation, None
         # Only the leader's time tells the remaining TTL: a follower's clock lags by the time that its last entry took
         # to arrive.

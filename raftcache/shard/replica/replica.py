@@ -110,9 +110,7 @@ class Replica:
         )
 
         self.unapplied: deque[LogEntry] = deque()
-        """Committed entries that the Raft core has handed out and that are not applied yet. The first one may be
-        applied in part.
-        """
+        """The committed entries that Raft has handed out. The first one may be applied in part."""
         self.unapplied_bytes = 0
         """The total data bytes of the entries in `unapplied`."""
         checkpoint = log.snapshot()
@@ -152,17 +150,13 @@ class Replica:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether the state machine is far behind the commit index, as after a crash or a move. As leader, such a
-        replica would keep clients waiting.
-        """
+        """Whether the state is so far behind the commit index that, as the leader, it would keep clients waiting."""
         entries_max = APPLY_ENTRIES_MAX if self.staleness.caught_up_ns is None else UNAPPLIED_ENTRIES_MAX
         return self.raft.commit - self.raft.applied > entries_max
 
     @property
     def is_verifying(self) -> bool:
-        """Whether the replica has no state machine yet because its checkpoint is being checked for damage, as after
-        each start. It votes and acknowledges entries meanwhile.
-        """
+        """Whether the checkpoint is being verified. The replica votes and acknowledges, but has no state machine."""
         return self.machine is None and self.state.needs_verification
 
     @property
@@ -271,9 +265,7 @@ class Replica:
         return self.is_open and not self.stopped and self.reads.accepts_as_follower(now_ns)
 
     def enqueue(self, requests: list[Request]) -> None:
-        """Queues writes and linearizable reads at a leader, or linearizable reads at a follower. The next `propose` and
-        `reads.start_round` take them up.
-        """
+        """Queues linearizable reads for `reads.start_round` and, at a leader, writes for `propose`."""
         self.slot_sampler.observe(requests)
         for request in requests:
             request.replica = self.replica_id
@@ -314,9 +306,7 @@ class Replica:
 
     @property
     def needs_reroute(self) -> bool:
-        """Whether the Raft core has refused the queued requests, because it knows no leader or is transferring
-        leadership. The router must then take them to the next leader.
-        """
+        """Whether Raft has refused the queued requests, for lack of a leader or during a transfer."""
         return self.writes.needs_reroute or self.reads.needs_reroute
 
     def take_queued(self) -> list[Request]:
@@ -474,9 +464,7 @@ class Replica:
         self._pauses_between_entries = pause
 
     def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:
-        """Has `apply` call `function` after the entry at `index` and before the next one. This replaces any callback
-        that is still pending.
-        """
+        """Has `apply` call `function` right after the entry at `index`, in place of any pending callback."""
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
@@ -496,9 +484,7 @@ class Replica:
         self._update_staleness()
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
-        """Records the commit index that the leader of `term` has announced. Once it is applied, the replica counts as
-        caught up as of `now_ns`.
-        """
+        """Records the leader's commit index. Once that is applied, the replica counts as caught up as of `now_ns`."""
         self.staleness.on_leader_commit(commit, term, now_ns)
         self._update_staleness()
 

@@ -50,9 +50,7 @@ class ShardClock:
         return self.last_leader_time is not None
 
     def leader_time_ms(self, now_ns: int) -> int:
-        """Returns `last_leader_time` advanced to `now_ns`, or 0 if no leader has given the time. Unlike `now_ms`, it
-        may be ahead of the log.
-        """
+        """Returns `last_leader_time` as of `now_ns`, or 0 without one. Unlike `now_ms`, it may be ahead of the log."""
         return (
             0
             if self.last_leader_time is None
@@ -64,9 +62,7 @@ class ShardClock:
         return self._base_ms + max(0, now_ns - self._base_ns) // NS_PER_MS
 
     def time_of_day(self, now_ns: int) -> tuple[int, int]:
-        """Returns the earliest and the latest possible wall-clock time, in ms since 1970. It is valid only on a leader
-        that has synced its clock with the voters.
-        """
+        """Returns the earliest and latest possible Unix time in ms. It is valid only after a leader's `ClockSync`."""
         earliest_ms, latest_ms = self.day_offsets_ms
         # The earliest time advances together with `now_ms`, so that converting between them gives the same both ways.
         earliest_ms += (now_ns - self._base_ns % NS_PER_MS) // NS_PER_MS

@@ -33,7 +33,6 @@ class SlotSampler:
         self._previous: dict[int, int] = {}
 
     def observe(self, requests: list[Request]) -> None:
-        """Samples the operations of `requests`."""
         until_sample = self._until_sample
         for request in requests:
             until_sample -= request.operation.operation_count()

@@ -28,9 +28,7 @@ from raftcache.raft.ready import RaftRole
 from raftcache.shard.request import AGE_UNKNOWN_MS
 
 STALENESS_CONTEXT: Final = 0
-"""The context number of the read index that a replica requests after a pause, to learn whether it is caught up. The
-rounds of clients' reads are numbered from 1.
-"""
+"""The context of the read index that is requested after a pause. The rounds of clients' reads count from 1."""
 
 
 class Staleness:
@@ -53,9 +51,7 @@ class Staleness:
         self._running_ns = 0
         """When the process was last seen running."""
         self.unsure_after_pause = False
-        """Whether the process was paused and no read index has been confirmed since. Until one is, commit indexes in
-        messages may be out of date.
-        """
+        """Whether commit indexes in messages may be out of date, because no read index has followed a pause."""
         self._paused_until_ns = 0
         """When the last pause of the process was noticed."""
         self._requested_ns = 0
@@ -125,15 +121,11 @@ class Staleness:
         return age_ns if self._in_long_entry_ns is None else min(age_ns, now_ns - self._in_long_entry_ns)
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
-        """Suspends tracking when a caught-up replica quiesces. Until `unquiesce`, the callback `caught_up_ns` says when
-        it was last caught up.
-        """
+        """Suspends tracking. Until `unquiesce`, `caught_up_ns()` says when the replica was last caught up."""
         self._quiesced_caught_up_ns = caught_up_ns
 
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
-        """Resumes tracking. `running_ns` is when the process was last seen running, so that the quiesced time is not
-        mistaken for a pause.
-        """
+        """Resumes tracking. The process last ran at `running_ns`, so the quiesced time is not taken for a pause."""
         assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} is not quiesced"
         self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
             self._quiesced_caught_up_ns(),
@@ -143,9 +135,7 @@ class Staleness:
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:
-        """Sets `unsure_after_pause` if the time since the last call shows that the process was paused. Call it before
-        sending or trusting a commit index.
-        """
+        """Sets `unsure_after_pause` if the process was paused. Call it before sending or trusting a commit index."""
         if self._running_ns and now_ns - self._running_ns > self._pause_ns:
             self.unsure_after_pause, self._paused_until_ns = True, now_ns
         self._running_ns = now_ns

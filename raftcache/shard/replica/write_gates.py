@@ -49,9 +49,7 @@ class KeyGate(Protocol):
     """Defers individual writes at a leader because of the keys that they change. Other writes overtake them."""
 
     def try_defer(self, request: Request) -> bool:
-        """Returns whether the gate has deferred the write; if not, the write may enter the log now. The gate later
-        refuses a deferred write, or passes it to `PendingWrites.resume`.
-        """
+        """Returns whether the gate keeps the write, to refuse it or to pass it to `PendingWrites.resume` later."""
 
     def has_waiting(self) -> bool:
         """Returns whether any deferred write has yet to pass the gate."""

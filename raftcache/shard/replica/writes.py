@@ -76,9 +76,7 @@ class PendingWrites:
         traces: EntryTraces | None,
     ) -> None:
         self.needs_reroute = False
-        """Whether the Raft core has refused a proposal, because it is not the leader or is transferring leadership. The
-        queued writes must then go to the next leader.
-        """
+        """Whether Raft has refused a proposal, so that the queued writes must go to the next leader."""
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self.idempotency_budget = IdempotencyBudget()
@@ -102,9 +100,7 @@ class PendingWrites:
         batches = env.settings.raft.batches_in_flight_max
         self._limit = InFlightLimit(batches_min=batches, batches_per_ms=batches)
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
-        """The index, term and proposal time of the entry whose commit latency is being measured. Only one is timed at a
-        time, so that the others cost nothing.
-        """
+        """The index, term and proposal time of the one entry that is being timed. The others cost nothing."""
         self._shard_clock = shard_clock
 
     def __len__(self) -> int:
@@ -388,9 +384,7 @@ class PendingWrites:
         return released
 
     def fail_proposals(self, through: Index, why: str) -> None:
-        """Fails the proposed writes up to index `through` with an unknown outcome, because this replica will not apply
-        them soon. `why` is the error's message.
-        """
+        """Gives the proposals up to the index `through` an unknown outcome, because they will not be applied soon."""
         for position in [position for position in self._proposed if position[0] <= through]:
             for request in self._proposed.pop(position):
                 self._pending.fail(request, Unavailable(why), self._shard)

@@ -158,9 +158,7 @@ class ForwardedReplySink:
     def __init__(
         self, shard: ShardId, expected: int, respond: Callable[[bytes], None], on_buffered: Callable[[int], None]
     ) -> None:
-        """`expected` is the number of replies to wait for. `on_buffered(delta)` reports each change in the bytes of
-        buffered replies; `delta` is negative when they are sent.
-        """
+        """Waits for `expected` replies. `on_buffered(delta)` reports each rise or fall of their buffered bytes."""
         self._shard = shard
         self._expected = expected
         self._respond = respond

@@ -41,9 +41,7 @@ class KeySampler:
         self._last_sample = 0
         """The last operation that was sampled, counted from 1 at the start of the current time window."""
         self._next_sample = 1
-        """The next operation to sample, counted from the start of the current time window. Invariant: it is above
-        `_operations` between calls.
-        """
+        """The number of the window's next operation to sample. Invariant: it exceeds `_operations` between calls."""
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         for request in requests:

@@ -27,9 +27,7 @@ IN_FLIGHT_MAX: Final = 4096
 
 
 class InternalProposals:
-    """Proposes the writes that this node's leaders initiate themselves, such as evictions. It is used only on the event
-    loop.
-    """
+    """Proposes the leaders' own writes, such as evictions. It is used only on the event loop."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, pending: PendingRequests) -> None:
         self._clock = env.clock

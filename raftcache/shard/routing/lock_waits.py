@@ -50,9 +50,7 @@ class LockWaiter:
 
 
 class LockWaits:
-    """Holds `ObserveLock` requests until this node's replica sees the lock change or their time is up, and then passes
-    them to the router. There is one per node; `PendingRequests` bounds the number of waiters.
-    """
+    """Holds `ObserveLock` requests until their lock changes or their time is up. `PendingRequests` bounds them."""
 
     def __init__(self, registry: ReplicaRegistry, ready_queue: ReadyQueue) -> None:
         self._registry = registry
@@ -66,7 +64,6 @@ class LockWaits:
         registry.owner_subscribers.append(self._on_owners_changed)
 
     def __len__(self) -> int:
-        """Returns the number of waiting requests."""
         return sum(map(len, self._waiters.values()))
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:

@@ -18,9 +18,7 @@ The timeout covers the handful of disk syncs for the first replica. The caller a
 """
 
 JOIN_CLUSTER: Final = Rpc(18, bytes, None, timeout_ms=20_000, request_bytes_max=None)
-"""The RPC that makes the receiver a member of an existing cluster, without replicas. The request is the cluster metadata
-with its epoch (`pack_document`).
-"""
+"""Makes the receiver a member without replicas. The request is the cluster metadata, from `pack_document`."""
 
 FETCH_INIT_PLAN: Final = Rpc(19, None, bytes, timeout_ms=1500)
 """The RPC that returns the encoded initial metadata of the receiver's cluster, or no bytes if it has not saved that."""

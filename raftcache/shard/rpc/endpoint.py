@@ -128,10 +128,7 @@ class RpcEndpoint:
         request: RequestT,
         on_done: Callable[[dict[NodeId, ResponseT | RaftCacheError]], None],
     ) -> None:
-        """Sends the same request to each of `nodes`, and calls `on_done` once with every node's response or error.
-
-        If there is no node other than this one, `on_done` may run before this returns.
-        """
+        """Like `call`, for each of `nodes`. `on_done` is called once, with every node's response or error."""
         targets = sorted(set(nodes))
         outcomes: dict[NodeId, ResponseT | RaftCacheError] = {}
 

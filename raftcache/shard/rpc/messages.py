@@ -65,9 +65,7 @@ response, the caller tries another node.
 # --- Raft groups ------------------------------------------------------------------------------------------------------
 
 COALESCED_HEARTBEAT: Final = Rpc(68, bytes, bytes, timeout_ms=1000)
-"""Replaces the heartbeats of all quiesced groups that the sender leads and that have a follower on the receiver.
-`raft_groups.coalesced_heartbeats` defines the payload's format.
-"""
+"""Replaces the heartbeats of quiesced groups. `raft_groups.coalesced_heartbeats` defines its payload."""
 
 
 class LatencyReport(NamedTuple):
@@ -84,9 +82,7 @@ class LatencyReport(NamedTuple):
 
 
 class PeerHealth(Struct, frozen=True):
-    """What a node tells its peers about its ability to lead and to store writes. The defaults are assumed of a node that
-    has not responded.
-    """
+    """A node's ability to lead and to store writes. The defaults are assumed of one that has not responded."""
 
     accepts_leadership: bool = False
     """Whether the node is willing to take over as leader, and the replica that the peer asked about is able to lead."""
@@ -134,9 +130,7 @@ GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=200
 
 
 class DocumentChanges(Struct):
-    """An update that brings a node's cached copy of a replicated document to `epoch`. It carries either patches or the
-    whole document. If it carries neither, it only announces that the epoch exists.
-    """
+    """Brings a cached document to `epoch`, by patches or as a whole. With neither, it only announces that epoch."""
 
     epoch: U64
     patches: list[bytes] = []
@@ -166,9 +160,7 @@ class ClockReading(Struct):
     log_term: Term = Term(0)
     """The term of the last entry that the replica has appended since it started."""
     leader_time_ms: U64 = 0
-    """The shard time that the replica last got from a leader, plus the time elapsed since. It is 0 if the replica has
-    got none since it started.
-    """
+    """The replica's `ShardClock.leader_time_ms`, which is 0 if no leader has told it the time since it started."""
 
 
 READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
@@ -207,17 +199,13 @@ EVICTION_ORDER: Final = Rpc(33, EvictionOrderRequest, list[ScoredKey], timeout_m
 
 
 class EncodedReplicaUsage(Struct, array_like=True):
-    """The size, quota and counters of each namespace at one replica, in the compact form that is sent between nodes.
-    `cache.namespace_usage.read_reports` decodes it.
-    """
+    """The size, quota and counters of each namespace at one replica, in a compact form for `read_reports`."""
 
     shard: ShardId
     applied_index: int
     allocation: QuotaAllocation
     counters: list[tuple[NamespaceTotals, U64, U64]]
-    """`(totals, missing bytes, missing keys)` for each namespace in `allocation`, in the same order. The last two say
-    how much more quota a write would have needed.
-    """
+    """For each namespace in `allocation`, its totals, and the bytes and keys of quota that a write has lacked."""
 
 
 class NamespaceUsageReport(Struct, array_like=True):
@@ -281,15 +269,11 @@ HISTORY_PAGE: Final = Format(
 
 
 class HistoryRequest(Struct):
-    """A request for a shard's key changes after the revision `after`, from a node whose watchers need them. A large
-    page of changes is requested in several pieces.
-    """
+    """Asks for a page of a shard's changes after the revision `after`, or for a piece of a large one."""
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
-    """The slot ranges whose changes the caller wants. A caller that watches a child of `shard` asks only for the
-    child's slots.
-    """
+    """The slots whose changes are wanted. A caller that watches a child of `shard` asks only for the child's."""
     after: U64
     through: U64
     """The page's last revision, copied from the response with its first piece; 0 when requesting the first piece."""
@@ -325,9 +309,7 @@ FETCH_HISTORY: Final = Rpc(12, HistoryRequest, HistoryResponse, timeout_ms=1000)
 """Returns a shard's recent changes for watchers, or None if the receiver has no replica that is caught up."""
 
 PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)
-"""Asks a shard's leader to send each new commit index without delay, for a limited time. A follower requests this when
-it has watchers, so that they see changes promptly.
-"""
+"""Asks a leader to announce each commit at once for a while, so that a follower's watchers see changes promptly."""
 
 # --- Consistency check ------------------------------------------------------------------------------------------------
 
@@ -343,10 +325,7 @@ class StateSummaryRequest(Struct):
 
 
 class StateSummary(Struct, frozen=True):
-    """Counts and hashes of a replica's state at one log index. Replicas with equal states have equal summaries.
-
-    The event `replicas_differ` names the fields that differ.
-    """
+    """Counts and hashes of a replica's state at one log index. The event `replicas_differ` names these fields."""
 
     index: Index
     revision: int
@@ -412,8 +391,7 @@ class LogSpansRequest(Struct):
     commit: Index
     """The sender's commit index. The sender needs only entries after it."""
     log_incomplete: bool
-    """Whether the sender's own log has lost entries. If False, the sender only helps to repair another replica's log.
-    """
+    """Whether the sender's own log has lost entries. Otherwise it only helps to repair another's."""
 
 
 class LogSpans(Struct):

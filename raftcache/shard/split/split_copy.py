@@ -41,26 +41,18 @@ from raftcache.statemachine.operations.internal.split import split_copy_checksum
 from raftcache.statemachine.split import SplitCopyBatch
 
 LAST_STEP_BATCHES: Final = 2
-"""A split pauses writes for its last step once the records that have changed since they were copied fit into this many
-batches (`EngineSettings.split_batch_bytes`).
-"""
+"""The last step begins once the changed records fit into this many batches (`EngineSettings.split_batch_bytes`)."""
 SLOW_WRITES_BATCHES: Final = 1024
-"""A split must copy a record again if a write changes it. It throttles writes at the latest when this backlog fills
-this many batches. The backlog's keys then take some 20 MB of memory.
-"""
+"""Writes are slowed at the latest at this many batches of changed records, whose keys take some 20 MB of memory."""
 ABORT_BATCHES: Final = 8 * SLOW_WRITES_BATCHES
-"""A split is aborted when the records that it must copy again fill this many batches. That can happen while a child
-does not respond.
-"""
+"""A split is aborted at this many batches of changed records, as can happen while a child does not respond."""
 SLOWING_NS_MIN: Final = 100 * NS_PER_MS
 SLOWING_NS_MAX: Final = 1_000 * NS_PER_MS
 """The longest time for which a split throttles writes while a child does not confirm a batch. The actual timeout is
 twice the previous batch's duration, clamped to `[SLOWING_NS_MIN, SLOWING_NS_MAX]`. It may fire one tick late.
 """
 PAUSE_NS: Final = 100 * NS_PER_MS
-"""How long a split's last step may pause writes. After this timeout, which may fire one tick late, writes resume and
-the step is postponed.
-"""
+"""How long the last step may pause writes, plus up to a tick. Then they resume, and the step is postponed."""
 SHORT_PAUSES: Final = 3
 """A split's last step pauses writes. This many attempts at it have the timeout `PAUSE_NS`. Each further attempt doubles
 the timeout, to allow for slow disks and distant nodes.
@@ -147,15 +139,11 @@ class SplitCopy:
         at twice the cost of their last batch and ignores the rate limit, so that the pass outruns the clients' writes.
         """
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
-        """Clients' writes wait once the changed records reach this total cost. They do not while a child is
-        unresponsive.
-        """
+        """Writes wait once the changed records reach this cost, unless a child is unresponsive."""
         self._pauses = 0
         self._pause_began_ns = self._next_pause_ns = 0
         self._compared: Index | None = None
-        """The parent's applied index when it sent its checksums for the children to compare. It is None if the latest
-        batch had no checksums.
-        """
+        """The parent's applied index when it sent its checksums, or None if the latest batch had none."""
         self._is_closing = False
 
     @property
@@ -328,9 +316,7 @@ class SplitCopy:
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def _send_batch(self, batch: SplitCopyBatch, *, compare: bool) -> None:
-        """Sends each child its part of `batch`. With `compare`, it adds a checksum of the parent's records in the
-        child's slots, which the child must match.
-        """
+        """Sends each child its part of `batch`, and with `compare` the checksum that its records must then have."""
         machine, table = self._machine, self._machine.table
         ((lo, hi),) = machine.ranges
         halves = (lo, self.split.at), (self.split.at, hi)

@@ -24,9 +24,7 @@ from raftcache.shard.rpc.declaration import Rpc
 PERIOD_TICKS: Final = 300
 """The length of one period of sampling the load on a shard's slots: 30 s with the default tick."""
 SAMPLES_MIN: Final = 32
-"""The fewest sampled operations needed to choose a split point by load. It takes about 1,000 operations to collect
-them.
-"""
+"""The fewest samples by which a shard is split by load. It takes about 1,000 operations to collect them."""
 KEY_BYTES: Final = 48
 """The bytes that are assumed for a record's key and for its entry in a page of the database."""
 
@@ -106,9 +104,7 @@ class SplitPointFinder:
         return {} if replica is None else replica.slot_sampler.samples()
 
     def on_points_request(self, _: NodeId, shard: ShardId, respond: Callable[[SplitPoints | None], None]) -> None:
-        """Serves `SPLIT_POINTS`: responds with where the shard is best split. The load is estimated from the sampled
-        operations of the replicas that respond.
-        """
+        """Serves `SPLIT_POINTS`. The load is estimated from the samples of the replicas that respond."""
 
         def on_samples(outcomes: dict[NodeId, dict[int, int] | RaftCacheError]) -> None:
             samples: Counter[int] = Counter()

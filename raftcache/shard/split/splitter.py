@@ -108,9 +108,7 @@ class Splitter:
                 self._campaign_if_leaderless(replica)
 
     def on_applied(self, replica: Replica) -> None:
-        """Continues a split at once after `replica` has applied entries. The entries may have opened or closed its
-        shard, or unblocked the last step of the split copy.
-        """
+        """Continues a split at once, because the entries may have opened or closed a shard, or unblocked the copy."""
         split = self._listed_split(replica.shard)
         if not replica.is_open:
             if split is not None:
@@ -128,14 +126,11 @@ class Splitter:
         self._registry.on_shard_closed(notice.shard, notice.first_child)
 
     def _listed_split(self, shard: ShardId) -> Split | None:
-        """Returns the split of `shard` that this node's cluster metadata lists, or None."""
         listed = self._registry.metadata.shards.get(shard)
         return listed.change if listed is not None and isinstance(listed.change, Split) else None
 
     def _campaign_if_leaderless(self, replica: Replica) -> None:
-        """Lets the preferred leader of a new shard campaign without waiting for an election timeout. So the shard starts
-        sooner, and its leadership need not be transferred afterwards.
-        """
+        """Lets a new shard's preferred leader campaign at once, which saves an election timeout and a transfer."""
         raft = replica.raft
         if raft.leader == NO_REPLICA and raft.role is not RaftRole.CANDIDATE and raft.term <= 1:
             raft.campaign(self._env.clock.monotonic_ns())

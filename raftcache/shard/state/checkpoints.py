@@ -41,9 +41,7 @@ from raftcache.storage.wal.wal import ReplicaWrite
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
 VISIT_ALL_EVERY_TICKS = 10
-"""The ticks between two checks that include the quiesced replicas. An idle database may need a checkpoint before it can
-be closed.
-"""
+"""How often quiesced replicas are checked too. An idle database may need a checkpoint before it can be closed."""
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 LOG_SEGMENTS_MIN = 3
@@ -93,13 +91,9 @@ class Checkpointer:
         self._syncing = False
         """Whether a database is being synced between two of its checkpoints."""
         self._due: dict[ReplicaId, None] = {}
-        """The replicas that are due for a checkpoint and wait for it to begin. Without this list, one that quiesces
-        meanwhile would be overlooked.
-        """
+        """The replicas that wait for a checkpoint. One that quiesces meanwhile would otherwise be overlooked."""
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas that need a new checkpoint urgently, because the current one is damaged or holds space on a full
-        disk. They go before those in `_due`.
-        """
+        """The replicas that go before `_due`, because their checkpoint is damaged or holds space on a full disk."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers

@@ -65,9 +65,7 @@ class StateCompactor:
         return [self._index] if replica is self._replica else []
 
     def on_log_compacted(self, replica: Replica, index: Index) -> None:
-        """Is called before the replica's log drops its entries up to `index`. It gives up a running compaction of the
-        database if the copy needs some of them to catch up.
-        """
+        """Gives up a compaction whose copy needs entries up to `index`. Call it before the log drops them."""
         if replica is self._replica and index > self._index:
             self._end()
 

@@ -29,9 +29,7 @@ from raftcache.statemachine.write_back import STORE_RECORDS
 from raftcache.time_budget import TimeBudget
 
 CHECK_SPACE_EVERY_TICKS = 10
-"""The ticks between two checks of the free space in the LMDB map of each replica that is not quiesced. The space is
-also checked after a memtable is written.
-"""
+"""How often each active replica's LMDB map is checked for free space, besides after each written memtable."""
 RECOUNT_EVERY_TICKS = 50
 """The ticks between two recounts of the total size of all memtables; other ticks skip quiesced replicas. A recount
 corrects the running total, which drifts when a replica's state is replaced or removed.
@@ -45,9 +43,7 @@ STATE_RESUME_PERCENT = 85
 `storage.shard_bytes_max` (hysteresis).
 """
 PAGES_PER_RECORD = 2
-"""The factor by which a record may grow in LMDB: pages are half full at worst, and a large record may take twice its
-size.
-"""
+"""How much a record may grow in LMDB: pages are half full at worst, and a large record may take twice its size."""
 FREE_SPACE_DIVISOR = 8
 """A memtable is written once its size reaches `1 / FREE_SPACE_DIVISOR` of the free space in the replica's LMDB map."""
 BACKLOG_BYTES = 64 << 10

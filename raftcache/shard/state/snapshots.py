@@ -72,10 +72,8 @@ class SnapshotTransfers:
         self.received = 0
         self.space = SnapshotSpace(env, registry, lifecycle)
         self._incoming: dict[ReplicaId, IncomingSnapshot] = {}
-        """The snapshot that each replica is receiving."""
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
-        """Returns the log indexes of the snapshots that the replica is sending."""
         return [reader.meta.index for sender, reader in self._outgoing.values() if sender == replica.replica_id]
 
     def is_sending(self, replica: Replica) -> bool:
@@ -100,7 +98,6 @@ class SnapshotTransfers:
         self._failures[shard] = message, type(error), self._env.timers.now
 
     def forget_failures(self) -> None:
-        """Forgets the failures that are `FAILURE_TICKS` old."""
         oldest_tick = self._env.timers.now - FAILURE_TICKS
         self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
@@ -132,10 +129,7 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Streams the checkpoint to the follower that `message` names, and reports the outcome to the Raft core.
-
-        Raises: `StateLost`.
-        """
+        """Streams the checkpoint to the follower of `message`, and tells Raft the outcome. Raises: `StateLost`."""
         to, node = message.to, self._registry.node_of(message.to)
         if to in self._outgoing:
             return  # It is on its way, perhaps for an earlier term. `_on_sent` tells the present core how that ends.

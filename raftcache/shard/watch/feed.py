@@ -28,8 +28,7 @@ only for the two `CursorGroup`s with the highest and the lowest revision. The li
 that are still pending.
 """
 WATCHER_COST: Final = 64
-"""The cost of sending one message to one watcher. One unit of cost is the work of examining one change, about 2.5 us.
-"""
+"""The cost of one message to one watcher. The unit is the work of examining one change, about 2.5 us."""
 
 
 class ShardFeed:

@@ -46,9 +46,7 @@ FOLLOWED_REVISIONS: Final = 10_000_000
 
 @dataclass(slots=True)
 class HistoryPage:
-    """A shard's changes with `after` < revision <= `through`, in order. The page has every change that watchers may
-    see, and is the same on every replica.
-    """
+    """All visible changes of a shard with `after` < revision <= `through`, in order and alike on every replica."""
 
     after: int
     through: int
@@ -85,9 +83,7 @@ class WatchHistory:
         self.large_bytes = 0
         """The part of `held_bytes` that large changes take."""
         self._chunks: list[ChangeList] = []
-        """The changes, oldest first.
-        Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
-        """
+        """The changes, oldest first. Invariant: no chunk is empty, and no revision spans two chunks."""
         self._large_bytes_by_chunk: list[int] = []
         self._key_floors: dict[int, int] = {}
         """The floor of each followed key, by its hash: no later put or touch of it was dropped, in any namespace."""
@@ -100,9 +96,7 @@ class WatchHistory:
 
     @property
     def revision(self) -> int:
-        """The revision up to which the history is complete. Each change advances it, and so does a split that opens or
-        closes the shard.
-        """
+        """The revision up to which the history is complete. Opening or closing the shard advances it too."""
         ownership = self.machine.ownership
         if ownership.phase is ShardPhase.CLOSED:
             return self.machine.revision
@@ -181,9 +175,7 @@ class WatchHistory:
             self._key_floors = dict(list(floors.items())[FOLLOWED_KEYS_MAX // 4 :])
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
-        """Returns whether any key in `since` was put or touched after the revision given for it. It also returns True if the
-        history does not reach back far enough to tell.
-        """
+        """Returns whether a key in `since` was put or touched after its revision, or the history cannot tell."""
         after, keys = min(since.values()), set(since)
         if after < self.floor and any(since[key] < self._key_floors.get(hash(key), self.floor) for key in since):
             return True
@@ -228,9 +220,7 @@ class WatchHistories:
         self._by_shard: dict[ShardId, WatchHistory] = {}
 
     def track(self, replica: Replica) -> None:
-        """Starts a new history if the replica has a new state machine, or if a restore has raised its revision. It must
-        be called before the replica applies entries.
-        """
+        """Starts a new history for a new state machine, or after a restore. Call it before entries are applied."""
         shard, machine = replica.shard, replica.machine
         known = self._by_shard.get(shard)
         if known is not None and known.machine is machine and known.floor >= known.machine.table.compacted_revision:
@@ -251,9 +241,7 @@ class WatchHistories:
         machine.subscribe(on_changes)
 
     def current(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the shard's history if it has the newest changes: a replica runs here, is open, and has kept
-        up with a leader within an election timeout. Otherwise it returns None.
-        """
+        """Returns the history of an open local replica that has caught up within an election timeout, or None."""
         history = self.running(shard)
         is_current = history is not None and history.machine.is_open and self.age_ns(shard) <= self.silence_ns
         return history if is_current else None

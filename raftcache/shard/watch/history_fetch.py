@@ -38,9 +38,7 @@ from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.tables.changes import Change
 
 PUSH_COMMITS_TICKS: Final = 30
-"""After a `PUSH_COMMITS` request, a leader announces each commit immediately for this many ticks. The follower renews
-the request after a third of that time.
-"""
+"""How long a `PUSH_COMMITS` request holds. The follower renews it after a third of that time."""
 PAGES_PER_RESPONSE: Final = 8
 """The size of a fetched page, in multiples of `PAGE_BYTES`. It holds about 2,000 changes that each overwrite a 100-byte
 value. If a shard writes more than this per round trip, the fetching node falls behind.
@@ -76,9 +74,7 @@ class _PageFetch:
 
 
 class HistoryFetcher:
-    """Fetches *pages* (batches of a shard's changes) from other nodes for this node's watchers. It also serves such
-    fetches of other nodes from the local histories. A large page travels in several *pieces*.
-    """
+    """Fetches *pages* of a shard's changes from other nodes, large ones in *pieces*, and serves their fetches."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
@@ -230,9 +226,7 @@ class HistoryFetcher:
             self._rpc.call(leader, PUSH_COMMITS, shard, ignore_response, deadline_ns)
 
     def on_push_request(self, shard: ShardId) -> None:
-        """Serves `PUSH_COMMITS`: for the next `PUSH_COMMITS_TICKS`, the shard's replica announces each commit to its
-        followers immediately.
-        """
+        """Serves `PUSH_COMMITS`: the leader announces each commit at once for the next `PUSH_COMMITS_TICKS`."""
         self._push_until_tick[shard] = self._timers.now + PUSH_COMMITS_TICKS
         self._push_commits(shard, True)
 
@@ -253,9 +247,7 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
-    """Returns the error for a fetch of changes from before a split, when the ancestor shard does not respond. The
-    changes may still exist.
-    """
+    """Returns the error for a fetch from an ancestor that does not respond, but may still have the changes."""
     return Unavailable(
         f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
         "resume from the position, on any node",

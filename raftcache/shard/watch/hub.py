@@ -48,19 +48,13 @@ COST_PER_APPLIED: Final = 3
 matching the change, sending it, and catching up. Without it, writers would outrun watchers.
 """
 BUDGET_NS: Final = 3 * TURN_BUDGET_NS
-"""The time limit of watch work per event-loop iteration. It is three times the limit for applying entries, so that
-writers do not outrun watchers.
-"""
+"""Watches get three times as much of a turn as applying entries, so that writers do not outrun watchers."""
 AT_ONCE_MAX: Final = 64
 """The most watchers that `for_each` handles at once. It leaves the rest for later turns."""
 CURSORS_AFTER_SPLIT_FACTOR: Final = 2
-"""The factor by which splits may exceed the node's limit on watch cursors. A watcher has one cursor per shard, so a
-split adds cursors to running watchers.
-"""
+"""The factor by which splits, which add cursors to running watchers, may exceed the node's limit on cursors."""
 PAUSE_NS_MAX: Final = 10_000 * NS_PER_MS
-"""A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
-a network.
-"""
+"""A watcher ends if its sink takes no events for this long, well beyond a garbage collector's or network's pause."""
 
 
 class WatchHub:
@@ -218,9 +212,7 @@ class WatchHub:
     # --- Starting a watcher -------------------------------------------------------------------------------------------
 
     def _slots_of(self, selection: WatchFilter) -> dict[ShardId, SlotRanges]:
-        """Returns the shards, each with its slot ranges, that may hold keys of the filter. Raises: `Unavailable` if
-        some of those slots have no shard.
-        """
+        """Returns the shards and slot ranges that the filter covers. Raises: `Unavailable` if a slot has no shard."""
         if not selection.all_namespaces and (selection.is_one_key() or is_pinned(selection.namespace)):
             slot = slot_in(selection.namespace, selection.lo)
             if self._registry.owner(slot) >= 0:
@@ -232,7 +224,6 @@ class WatchHub:
         raise _no_owner_error()
 
     def _feed_of(self, shard: ShardId) -> ShardFeed:
-        """Returns the shard's feed, and creates it for the first watcher."""
         if shard not in self._feeds:
             ranges = self._registry.owners[shard]
             self._feeds[shard] = ShardFeed(shard, ranges, self._clock, self.histories, self.fetcher, self._wake)
@@ -383,9 +374,7 @@ class WatchHub:
             self._queue_work(self._check_watchers())
 
     def _check_watchers(self) -> Iterator[int]:
-        """Ends the watchers that cannot be served or read too slowly, and sends the progress notifications that are
-        due.
-        """
+        """Ends the watchers that cannot be served or read too slowly, and tells the others their progress when due."""
         if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
             yield from self._end_all(list(self.watchers), removed)

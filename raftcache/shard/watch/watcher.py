@@ -76,9 +76,7 @@ class WatchEvents:
 
 
 class WatchSink(Protocol):
-    """The receiver of one watcher's events, such as a gRPC stream. Each call carries the position from which the watch
-    can be resumed after it.
-    """
+    """The receiver of one watcher's events. Each call carries the position from which to resume after it."""
 
     def accepts_events(self) -> bool:
         """Returns whether the sink can take more events now. After returning False, its owner must call
@@ -133,9 +131,7 @@ class Watcher:
         )
 
     def position(self) -> str:
-        """Returns the encoded position up to which the sink has got all events, for resuming the watch. It is empty
-        until the watch has started.
-        """
+        """Returns the encoded position up to which the sink has all events, which is empty before the start."""
         if self.unconfirmed:
             return ""
         spans = [span for cursor in self.cursors for span in cursor.served_spans()]
@@ -199,9 +195,7 @@ class FilterGroup:
 
 
 class CursorGroup:
-    """All watch cursors of one shard that have been served up to the same revision. They advance together, and are
-    indexed by key prefix, so that a change quickly finds the cursors that it concerns.
-    """
+    """The cursors of one shard that are at the same revision. A change finds those that it concerns by key prefix."""
 
     def __init__(self, revision: int) -> None:
         self.revision = revision

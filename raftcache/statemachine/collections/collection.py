@@ -37,9 +37,7 @@ class EncodedCollection:
 
 
 class Collection:
-    """A hash, set, list, sorted set or stream in memory: its type, its id and its trees, which read their pages on
-    demand. The classes for each type, such as `FieldMap`, give the items of the trees their meaning.
-    """
+    """A collection's type, id and trees in memory. Classes such as `FieldMap` give the trees' items their meaning."""
 
     def __init__(self, value_type: ValueType, collection_id: bytes, pager: Pager, trees: list[CountedTree]) -> None:
         self.value_type = value_type
@@ -58,7 +56,6 @@ class Collection:
         """The bytes charged to the quota for the collection when it was read, or 0 if it is new."""
 
     def length(self) -> int:
-        """Returns the number of elements."""
         return self.trees[0].count
 
     def add_trees(self, count: int) -> None:
@@ -140,7 +137,6 @@ def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Colle
 
 
 def fields_of_root(root: bytes) -> list[Any]:
-    """Returns the decoded array of `root`."""
     at = ROOT_HEAD.size + (0 if field_times_of_root(root) is None else FIELD_TIMES_BYTES)
     fields: list[Any] = decode_fields(root[at:])
     return fields

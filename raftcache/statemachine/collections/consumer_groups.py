@@ -82,7 +82,6 @@ class ConsumerGroup:
     # --- Consumers ----------------------------------------------------------------------------------------------------
 
     def consumer(self, name: bytes) -> Consumer | None:
-        """Returns the consumer of this name, or None."""
         stored = self._names.get(self._consumer_prefix + name)
         return None if stored is None else Consumer(name, *_NUMBER_AND_INTEGERS.unpack(stored))
 
@@ -92,12 +91,10 @@ class ConsumerGroup:
             yield Consumer(name, *_NUMBER_AND_INTEGERS.unpack(stored))
 
     def consumer_count(self) -> int:
-        """Returns the number of consumers."""
         lo, hi = _ranks(self._names, self._consumer_prefix)
         return hi - lo
 
     def consumer_name(self, entry: PendingEntry) -> bytes:
-        """Returns the name of the consumer that has `entry`."""
         name = self._names.get(b"N" + entry.consumer)
         assert name is not None, "a pending entry has no consumer"
         return name
@@ -131,7 +128,6 @@ class ConsumerGroup:
     # --- Pending entries ----------------------------------------------------------------------------------------------
 
     def pending_count(self, consumer: Consumer | None = None) -> int:
-        """Returns the length of the pending list of `consumer`, or of the group."""
         lo, hi = _ranks(self._pending, self._owner(consumer))
         return hi - lo
 
@@ -141,7 +137,6 @@ class ConsumerGroup:
         return self._pending.item_at(lo)[0][_NUMBER_BYTES:], self._pending.item_at(hi - 1)[0][_NUMBER_BYTES:]
 
     def pending(self, entry_id: bytes) -> PendingEntry | None:
-        """Returns the pending entry with this id, or None."""
         stored = self._pending.get(self.number + entry_id)
         return None if stored is None else PendingEntry(entry_id, *_NUMBER_AND_INTEGERS.unpack(stored))
 
@@ -182,7 +177,6 @@ class ConsumerGroup:
 
 
 def find_group(stream: Collection, name: bytes) -> ConsumerGroup | None:
-    """Returns the group of this name, or None."""
     stored = stream.trees[1].get(b"G" + name) if len(stream.trees) > 1 else None
     return None if stored is None else ConsumerGroup(stream, name, stored)
 
@@ -195,7 +189,6 @@ def groups_of(stream: Collection) -> Iterator[ConsumerGroup]:
 
 
 def group_count(stream: Collection) -> int:
-    """Returns the number of groups."""
     lo, hi = _ranks(stream.trees[1], b"G") if len(stream.trees) > 1 else (0, 0)
     return hi - lo
 
@@ -235,7 +228,6 @@ def _new_number(names: CountedTree, name: bytes) -> bytes:
 
 
 def _free_number(names: CountedTree, pending: CountedTree, number: bytes) -> None:
-    """Removes the record of `number`, and its pending list."""
     names.remove(b"N" + number)
     pending.remove_range(*_ranks(pending, number))
 

@@ -17,7 +17,6 @@ class ElementList:
         self._tree = collection.trees[0]
 
     def length(self) -> int:
-        """Returns the number of elements."""
         return self._tree.count
 
     def push(self, element: bytes, *, left: bool) -> None:

@@ -35,8 +35,7 @@ SMALL_ELEMENT_BYTES_MAX: Final = 64
 
 
 class FieldMap:
-    """A map of fields to values, both byte strings, in one tree of a collection. The map is a single leaf while it
-    fits one. Otherwise it has pages, in which each field is prefixed with its hash and sorted by it.
+    """A map of fields to values, both byte strings, in one tree of a collection.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """
@@ -46,7 +45,6 @@ class FieldMap:
         self._tree = collection.trees[tree]
 
     def length(self) -> int:
-        """Returns the number of fields."""
         return self._tree.count
 
     def stored_length(self) -> int:
@@ -58,7 +56,6 @@ class FieldMap:
         return False
 
     def get(self, field: bytes) -> bytes | None:
-        """Returns the value of `field`, or None if the map does not have it."""
         leaf = self._tree.only_leaf()
         if leaf is None:
             return self._tree.get(self._key_of(field))

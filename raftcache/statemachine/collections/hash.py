@@ -84,7 +84,6 @@ class Hash(FieldMap):
         return None if was_expired else old
 
     def put_keeping_ttl(self, field: bytes, value: bytes) -> None:
-        """Sets `field` to `value`. An existing field keeps its TTL."""
         if self.is_expired(field):
             self.persist(field)
         super().put(field, value)

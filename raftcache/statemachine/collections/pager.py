@@ -27,9 +27,7 @@ class PageSource:
         """Notes the work of one search or removal in a tree. A long command may pause here."""
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Charges the memory limit for a page that stays in memory, such as a branch of the tree. The page has about
-        `size` bytes and `items` items.
-        """
+        """Charges for a page of about `size` bytes and `items` items that stays in memory, such as a branch."""
         raise NotImplementedError
 
     def count_changed_page(self) -> None:

@@ -40,11 +40,9 @@ class SortedSet:
         self._order = collection.trees[1]
 
     def length(self) -> int:
-        """Returns the number of members."""
         return self._order.count
 
     def score(self, member: bytes) -> float | None:
-        """Returns the score of `member`, or None if the set does not have it."""
         encoded = self._scores.get(member)
         return None if encoded is None else decode_score(encoded)
 
@@ -66,18 +64,15 @@ class SortedSet:
         return True
 
     def remove(self, member: bytes) -> None:
-        """Removes `member` if the set has it."""
         old = self._scores.remove(member)
         if old is not None:
             self._order.remove(old + member)
 
     def rank(self, member: bytes) -> int | None:
-        """Returns the rank of `member`, or None if the set does not have it."""
         encoded = self._scores.get(member)
         return None if encoded is None else self._order.rank(encoded + member)
 
     def count_below_score(self, score: float, *, or_equal: bool) -> int:
-        """Returns the number of members with a score below `score`. With `or_equal`, equal scores count too."""
         encoded = encode_score(score)
         if or_equal:
             encoded = (int.from_bytes(encoded, "big") + 1).to_bytes(_SCORE_BYTES, "big")
@@ -137,7 +132,6 @@ def encode_score(score: float) -> bytes:
 
 
 def decode_score(encoded: bytes) -> float:
-    """Returns the score for which `encode_score` has returned `encoded`."""
     if encoded[0] < 0x80:
         negative: float = _unpack_double(encoded.translate(_INVERTED))[0]
         return negative

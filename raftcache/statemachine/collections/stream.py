@@ -47,7 +47,6 @@ class EntryStream:
         """A cache for `first_id`, or b""."""
 
     def length(self) -> int:
-        """Returns the number of entries."""
         return self._tree.count
 
     def append(self, entry_id: bytes, fields: list[bytes]) -> None:
@@ -57,7 +56,6 @@ class EntryStream:
         self.set_state(entry_id, self.max_deleted_id, min(self.entries_added + 1, INTEGER_MAX))
 
     def remove(self, entry_id: bytes) -> None:
-        """Removes the entry with this id, if there is one."""
         self._first_id = b""
         if self._tree.remove(entry_id) is not None:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
@@ -106,7 +104,6 @@ class EntryStream:
         return self.entries_added - self._tree.count + int(entry_id == first_id)
 
     def entry(self, entry_id: bytes) -> StreamEntry | None:
-        """Returns the entry with this id, or None."""
         packed = self._tree.get(entry_id)
         return None if packed is None else (entry_id, decode_fields(packed))
 

@@ -68,7 +68,6 @@ class _ItemPosition:
         """The position in `leaf`."""
 
     def has_key(self, key: bytes) -> bool:
-        """Returns whether there is an item at this position, and its key is `key`."""
         return self.at < len(self.leaf.keys) and self.leaf.keys[self.at] == key
 
 
@@ -86,7 +85,6 @@ class CountedTree:
         self._pager = pager
         self._top = top
         self.count = count
-        """The number of items."""
         self.insertion_order = b""
         """The order in which a small `FieldMap` got its items, or b"". The tree only stores it with its top node."""
         self._last_read: Leaf | None = None
@@ -105,7 +103,6 @@ class CountedTree:
     # --- By key -------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns the value of the item with this key, or None if there is none."""
         position = self._find_key(key)
         return position.leaf.values[position.at] if position.has_key(key) else None
 
@@ -340,7 +337,6 @@ class CountedTree:
         return branches, node
 
     def _owned(self, node: TreeNode) -> TreeNode:
-        """Returns `node` if it is owned, and otherwise an owned copy."""
         pager = self._pager
         if node.owner is pager.owner:
             return node
@@ -398,9 +394,7 @@ class CountedTree:
     # --- Splitting and merging ----------------------------------------------------------------------------------------
 
     def _rebalance(self, branches: list[Branch], path: list[int], edge: int) -> None:
-        """Splits, merges or drops nodes as their sizes require, from a changed leaf up. `path` leads to the leaf
-        through `branches`, which must be owned.
-        """
+        """Splits, merges or drops nodes from a changed leaf up. `path` leads there through the owned `branches`."""
         for depth in range(len(branches) - 1, -1, -1):
             branch, at = branches[depth], path[depth]
             children = len(branch.keys)
@@ -529,7 +523,6 @@ def _subtree_footprint(node: TreeNode) -> int:
 
 
 def empty_tree(pager: Pager) -> CountedTree:
-    """Returns an empty tree that gets its page numbers from `pager`."""
     return CountedTree(pager, Leaf([], [], 0, pager.owner), 0)
 
 

@@ -31,9 +31,7 @@ HEADS_AT: Final = 2
 PREVIOUS_AT: Final = KEY_ID_BYTES + REQUEST_HASH_BYTES
 LIMITS_AT: Final = PREVIOUS_AT + KEY_HASH_BYTES
 LIMITS: Final = Struct(">IQI")
-"""The key's TTL in milliseconds, the size limit of the table, and that of a stored result. They decide state, so they go
-through the log.
-"""
+"""The key's TTL in ms, and the size limits of the table and of a result. They decide state, so the log has them."""
 TOKEN_BYTES: Final[int] = LIMITS_AT + LIMITS.size
 NO_PREVIOUS: Final = bytes(KEY_HASH_BYTES)
 

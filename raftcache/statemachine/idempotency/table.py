@@ -146,7 +146,6 @@ class IdempotencyTable:
         return [segment.key for key_id in key_ids for segment in self.index.candidates(key_id)] + self.index.order[-1:]
 
     def remove_expired(self, now_ms: int) -> None:
-        """Removes up to `EXPIRED_PER_ENTRY` expired segments."""
         index = self.index
         for key in index.order[:EXPIRED_PER_ENTRY]:
             if index.segments[key].expiry_ms > now_ms:
@@ -165,10 +164,7 @@ class IdempotencyTable:
         self._on_written(key, size, is_new)
 
     def check_range(self, lo: bytes, hi: bytes, found: list[tuple[bytes, bytes]]) -> None:
-        """Confirms that `found`, the records of a scan of `[lo, hi)`, has exactly the current segments of that range.
-
-        Raises: `Corruption`.
-        """
+        """Raises `Corruption` unless `found`, a scan of `[lo, hi)`, has exactly the current segments of that range."""
         index = self.index
         keys = index.order[bisect_left(index.order, lo) : bisect_left(index.order, hi)]
         stored = [

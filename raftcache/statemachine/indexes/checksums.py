@@ -16,8 +16,7 @@ from raftcache.statemachine.indexes.packed_keys import untracked
 from raftcache.statemachine.model.layout import TABLE_DATA, damaged_record_error, verify_record
 
 KEPT_BYTES: Final = 6
-"""The bytes that are kept of each checksum. With 100 million records, one outdated record in 3 million goes undetected.
-"""
+"""The bytes kept of each checksum. With 100 million records, one outdated record in 3 million goes undetected."""
 BUCKET_CHECKSUMS: Final = 24
 """The mean number of checksums in a bucket. A bucket has 50 bytes of overhead, and each lookup searches one."""
 
@@ -42,10 +41,7 @@ class RecordChecksums:
         self._count = 0
 
     def check(self, key: bytes, record: bytes) -> None:
-        """Confirms that `record`, which the store has returned for `key`, is current.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Confirms that the store's `record` for `key` is current. Raises: `Corruption`, `UnsupportedVersion`."""
         if key and key[0] == _DATA and not self._is_listed(record):
             raise _outdated_error(key, record)
 
@@ -71,7 +67,6 @@ class RecordChecksums:
         self._count -= 1
 
     def _is_listed(self, record: bytes) -> bool:
-        """Returns whether the checksum of `record` is in the table."""
         checksum = record[-KEPT_BYTES:]
         return _find(self._buckets[self._bucket_of(checksum)], checksum) >= 0
 

@@ -25,9 +25,7 @@ from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues into which backfilled keys are sorted, by the age of their last write. The ages within one queue
-differ by up to 20 %.
-"""
+"""The number of queues for backfilled keys, by the age of their last write. Ages in one differ by up to 20 %."""
 FROM_PEER: Final = AGES
 """The index of LRU's queue for the keys that are copied from another replica's eviction order."""
 CHOSEN: Final = AGES + 1
@@ -35,9 +33,7 @@ CHOSEN: Final = AGES + 1
 SMALL: Final = AGES + 2
 """The index of S3-FIFO's queue for new keys."""
 MAIN: Final = AGES + 3
-"""The index of the main queue. In LRU it holds the keys that were used since the policy was created, and in S3-FIFO the
-keys that were used again.
-"""
+"""The queue of the keys that were used since the policy was created (LRU), or were used again (S3-FIFO)."""
 
 SMALL_PERCENT: Final = 10
 """The size of S3-FIFO's small queue as a percentage of all keys, as in the paper."""
@@ -224,7 +220,6 @@ class S3FifoPolicy(EvictionPolicy):
             self._remember(queues.key_of(handle))
 
     def _remember(self, key: bytes) -> None:
-        """Adds a key that is evicted from the small queue to the ghost queue."""
         lengths = self.queues.lengths
         self._ghosts.add(key, (lengths[SMALL] + lengths[MAIN]) * (100 - SMALL_PERCENT) // 100)
 

@@ -33,13 +33,9 @@ BLOCK_KEYS: Final = 32
 memory.
 """
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
-"""The number of keys at which a block is split. Larger blocks would slow scans, because checking a scan rereads all
-keys of its first and last block.
-"""
+"""A block is split at this size. Larger ones would slow scans, whose check rereads their first and last block."""
 PICK_BLOCKS_MAX = 256
-"""The most blocks of fingerprints that `pick_random` looks at. If there are more, it samples every n-th from a random
-start, which is nearly uniform.
-"""
+"""Beyond this many blocks, `pick_random` samples every n-th from a random start, which is nearly uniform."""
 
 _digest: Final = xxh3_64_intdigest
 
@@ -67,10 +63,7 @@ class Fingerprints:
             raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
 
     def check_range(self, lo: bytes, hi: bytes, found: list[bytes]) -> None:
-        """Confirms that `found`, the result of a scan of `[lo, hi)`, has every key of that range in order.
-
-        Raises: `Corruption` if the store hides or misorders keys.
-        """
+        """Raises `Corruption` unless `found`, a scan of `[lo, hi)`, has every key of that range in order."""
         if found and (found != sorted(found) or found[0] < lo or found[-1] >= hi):
             raise _hidden_keys_error("a scan meets them in disorder")
         hi = min(hi, KEYS_END)
@@ -131,9 +124,7 @@ class Fingerprints:
                     return
 
     def forget_removals(self) -> None:
-        """Resets `tombstone_run_max` and the per-block counts of removed keys. They track the tombstones in the
-        memtable, so call it when the memtable starts being written to the database.
-        """
+        """Resets the counts of the memtable's tombstones. Call it when its write-back begins."""
         self._removed, self.tombstone_run_max = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
@@ -176,14 +167,11 @@ class Fingerprints:
 
 
 def _fingerprints(keys: list[bytes]) -> str:
-    """Returns the fingerprints of `keys`, one character for each."""
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
 def blocks_of(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
-    """Cuts the sorted `keys` into one or more blocks, of which the first begins at `start`. Returns the lower bounds of
-    the blocks, and for each block a string with a 16-bit hash of every key.
-    """
+    """Cuts the sorted `keys` into one or more blocks from `start` on, and returns their starts and fingerprints."""
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
     return starts, [_fingerprints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 

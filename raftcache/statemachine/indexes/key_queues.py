@@ -47,9 +47,7 @@ class KeyQueues:
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
         self._pages: list[bytes] = untracked([_EMPTY_PAGE] * (queues // PAGE_KEYS + 1))
-        """The keys in the order of their handles, `PAGE_KEYS` to each `bytes` object. An unused handle has the empty
-        key.
-        """
+        """The keys by handle, `PAGE_KEYS` to each `bytes` object. An unused handle has the empty key."""
         self._hashes = array("Q", [0] * queues)
         self._buckets = array("I", [NO_HANDLE])
         """The first handle in each bucket of the hash table."""
@@ -78,7 +76,6 @@ class KeyQueues:
         return unescape(self._pages[handle // PAGE_KEYS].split(SEPARATOR)[handle % PAGE_KEYS])
 
     def queue_of(self, handle: int) -> int:
-        """Returns the number of the queue that holds the key with this handle."""
         return self._queues[handle]
 
     def oldest(self, queue: int) -> int:
@@ -105,7 +102,6 @@ class KeyQueues:
         self._link(handle, queue)
 
     def discard(self, key: bytes) -> None:
-        """Removes `key` from its queue, if it is in one."""
         wanted = hash(key) & _HASH_MASK
         bucket = self._bucket_of(wanted)
         previous, handle = NO_HANDLE, self._buckets[bucket]
@@ -155,7 +151,6 @@ class KeyQueues:
         self._pages[handle // PAGE_KEYS] = SEPARATOR.join(keys)
 
     def _link(self, handle: int, queue: int) -> None:
-        """Inserts `handle` at the newest end of `queue`."""
         newest = self._older[queue]
         self._older[handle] = newest
         self._newer[handle] = self._queues[handle] = queue
@@ -181,9 +176,7 @@ class KeyQueues:
         self._buckets[bucket] = handle
 
     def _grow(self) -> None:
-        """Makes room for one more key: adds a free handle, and splits one bucket of the hash table (linear hashing).
-        All handles must be in use.
-        """
+        """Adds a free handle, and splits one bucket of the hash table. All handles must be in use."""
         self._free = len(self._hashes)
         for column in (self.marks, self._queues, self._older, self._newer, self._hashes, self._next):
             column.append(0)

@@ -316,9 +316,7 @@ class Memtable:
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """Yields the buffered keys in `[lo, hi)`, including those of tombstones. It fetches them in batches that start
-        small, because most scans end early.
-        """
+        """Yields the buffered keys and tombstones in `[lo, hi)`, in growing batches, because most scans end early."""
         most = 32
         while keys := self._first_recent(lo, hi, most):
             yield from keys

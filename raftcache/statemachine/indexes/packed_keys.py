@@ -34,5 +34,4 @@ def packed_bytes(blocks: list[bytes]) -> int:
 
 
 def unescape(escaped: bytes) -> bytes:
-    """Returns the key that `escape` has encoded as `escaped`."""
     return escaped.replace(b"\xfe\x01", SEPARATOR).replace(b"\xfe\x00", b"\xfe")

@@ -13,9 +13,7 @@ from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed
 
 SCORE_BYTES: Final = 8
 BLOCK_BYTES_MAX: Final = 4096
-"""The size at which a block is split. Larger blocks take longer to search and to copy, and smaller ones make the lists
-of blocks long.
-"""
+"""A block is split at this size. Larger ones are slower to search and copy, and smaller ones make long lists."""
 BLOCK_BYTES_MIN: Final = BLOCK_BYTES_MAX // 4
 """The size below which a block is merged with a neighbour, because each block takes 120 bytes beside its items."""
 
@@ -25,7 +23,6 @@ class ScoredKeySet:
 
     def __init__(self) -> None:
         self.count = 0
-        """The number of keys in the set."""
         self._blocks: list[bytes] = untracked([SEPARATOR])
         self._borders: list[bytes] = untracked([])
         """The first possible item of each block after the first.
@@ -40,7 +37,6 @@ class ScoredKeySet:
         return packed_bytes(self._blocks)
 
     def has(self, score: int, key: bytes) -> bool:
-        """Returns whether the set contains `key` with this score."""
         item = _item(score, key)
         return SEPARATOR + item + SEPARATOR in self._blocks[bisect_right(self._borders, item)]
 

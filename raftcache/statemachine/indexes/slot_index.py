@@ -29,9 +29,7 @@ IDLE_TICKS_MAX: Final = 600
 
 
 def cursor_of(key: bytes) -> int:
-    """Returns a key's scan cursor, made of its slot and hash. It is never 0, which ends a scan. Keys may share a
-    cursor.
-    """
+    """Returns a key's cursor, which other keys may share. It is never 0, which ends a scan."""
     return (slot_of(key) << HASH_BITS | xxh3_64_intdigest(key) >> (64 - HASH_BITS)) or 1
 
 

@@ -20,9 +20,7 @@ _END: Final = table_end(TABLE_IDEMPOTENCY)
 
 
 class SplitCopyTracker:
-    """The progress of copying a shard's records in key order, and the records that have changed since they were
-    copied. The *cost* of a record is its size plus `RECORD_COST_BYTES`.
-    """
+    """The progress of a split copy. The *cost* of a record is its size plus `RECORD_COST_BYTES`."""
 
     def __init__(self) -> None:
         self.cursor = TABLE_DATA

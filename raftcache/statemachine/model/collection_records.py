@@ -65,14 +65,11 @@ def parse_page_key(key: bytes) -> tuple[bytes, int]:
 
 
 def id_of_root(root: bytes) -> bytes:
-    """Returns the id of the collection with this root."""
     return root[_ID_AT : _ID_AT + ID_BYTES]
 
 
 def root_head_of(record: bytes | None) -> bytes:
-    """Returns the collection's header (`ROOT_HEAD`) from a key's `record`, or b"" if `record` is None or holds no
-    collection.
-    """
+    """Returns the `ROOT_HEAD` in a key's `record`, or b"" if that is None or holds no collection."""
     if record is None or not record[1] & COLLECTION:
         return b""
     at = value_offset(record)

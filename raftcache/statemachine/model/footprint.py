@@ -28,9 +28,7 @@ RECORD_BYTES: Final = RECORD_BYTES_MIN + 8
 SMALL_NODE_BYTES: Final = 255
 """The maximum size of a small LMDB node, which is a key with its record. Sixteen of this size fill a leaf page."""
 INLINE_BYTES_MAX: Final = 2040
-"""The largest combined size of a key and its record that LMDB keeps in a leaf page. A larger record gets whole pages of
-its own.
-"""
+"""The largest key and record together that LMDB keeps in a leaf. A larger record gets whole pages of its own."""
 
 
 def footprint(key_bytes: int, value_bytes: int) -> int:

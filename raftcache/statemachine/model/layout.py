@@ -88,7 +88,6 @@ def table_end(table: bytes) -> bytes:
 
 
 def data_prefix(namespace: int) -> bytes:
-    """Returns the prefix of all record keys of `namespace`."""
     return TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
@@ -99,10 +98,7 @@ DEFAULT_PREFIX: Final = data_prefix(DEFAULT_NAMESPACE)
 
 
 def digest_of(record_key: bytes, body: bytes) -> bytes:
-    """Returns the 8-byte checksum of a record with this key and body.
-
-    The hash is seeded with the key's length. Otherwise moving bytes between key and body would not change it.
-    """
+    """Returns a record's 8-byte checksum. Its seed is the key's length, so it also covers where the key ends."""
     if len(body) < LARGE_RECORD_BYTES:
         return xxh3_64_digest(record_key + body, len(record_key))
     return _digest_in_place(record_key, memoryview(body))
@@ -161,10 +157,7 @@ def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its
 
 
 def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
-    """Verifies and decodes the stored record of a key.
-
-    Raises: `Corruption` if the record is damaged, `UnsupportedVersion` if a newer release wrote it.
-    """
+    """Verifies and decodes the stored record of a key. Raises: `Corruption`, `UnsupportedVersion`."""
     if len(record) < RECORD_BYTES_MIN or not is_sealed(record_key, record):
         raise damaged_record_error(record_key, record)
     version, flags, create_revision, mod_revision, writes = RECORD_HEAD.unpack_from(record)
@@ -224,7 +217,6 @@ def encode_long_key(key: bytes) -> bytes:
 
 
 def long_key_bytes(record: bytes) -> int:
-    """Returns the length of the whole key in a record with the flag `LONG_KEY`."""
     at = _lifetime_end(record[1])
     return int.from_bytes(record[at : at + KEY_LENGTH_BYTES], "big")
 
@@ -235,10 +227,7 @@ def long_key_of(record: bytes) -> bytes:
 
 
 def verify_record(record_key: bytes, record: bytes) -> int:
-    """Checks the stored record of a key as `decode_record` does, but returns only the revision of its last write.
-
-    Raises: `Corruption` if the record is damaged, `UnsupportedVersion` if a newer release wrote it.
-    """
+    """Like `decode_record`, but returns only the revision of the key's last write."""
     if len(record) >= RECORD_BYTES_MIN and record[0] == RECORD_VERSION and is_sealed(record_key, record):
         flags = record[1]
         if not flags or (flags & ~TOUCHED in _LIFETIMES and len(record) >= _lifetime_end(flags) + HASH_BYTES):
@@ -307,12 +296,10 @@ def lease_of(record: bytes) -> int:
 
 
 def namespace_of(record_key: bytes) -> int:
-    """Returns the namespace number in a record key of the data table."""
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])
 
 
 def slot_of_record(record_key: bytes) -> Slot:
-    """Returns the slot of a record key of the data table."""
     return slot_in(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:])
 
 

@@ -37,14 +37,9 @@ LOCK_CLAIMS_MAX: Final = 1024
 LOCK_VALUE_BYTES_MAX: Final = 1024
 """The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
 FENCE_TTL_MS: Final = 30 * 86_400_000
-"""How long a slot remembers a lock's highest fencing token after the last command that presented a token.
-
-Without a limit, old locks would take space for ever.
-"""
+"""How long a slot remembers a lock's highest token after its last use, so that old locks free their space."""
 FENCE_TOKEN_BYTES: Final = 8
-"""The length of the fencing token with which a fence record's value begins. The number of the lock's namespace may
-follow the token.
-"""
+"""The length of the token that begins a fence's value. The number of the lock's namespace may follow it."""
 
 _NAME_HASH_BYTES: Final = 20
 """The length of a lock name's hash in a record's key. The hash must be cryptographic, so that no user can choose a name
@@ -118,9 +113,7 @@ def decode_members(listed: bytes) -> list[LeasedKey]:
 
 
 def measure_members(listed: bytes, joining: list[LeasedKey]) -> tuple[int, int]:
-    """Returns the key count and byte size that `listed`, a lease's encoded key list, would have after adding the keys
-    in `joining`. A key that is in both counts once.
-    """
+    """Returns the key count and the bytes of the union of a lease's encoded list `listed` and the keys `joining`."""
     added = [item for item in map(_encode_member, joining) if _SEPARATOR + item not in listed]
     return listed.count(_SEPARATOR) - 1 + len(added), len(listed) + sum(map(len, added))
 
@@ -131,7 +124,6 @@ def with_member(listed: bytes, member: LeasedKey) -> bytes:
 
 
 def without_member(listed: bytes, member: LeasedKey) -> bytes:
-    """Returns a lease's encoded key list without the key `member`."""
     return listed.replace(_SEPARATOR + _encode_member(member), _SEPARATOR)
 
 

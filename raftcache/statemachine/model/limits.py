@@ -40,16 +40,11 @@ COMMAND_VALUE_BYTES_CEILING = 32 << 20
 A command is applied without a pause, and each MiB takes 1 to 2 ms and 2 MiB of memory.
 """
 MAINTENANCE_RECORD_BYTES_MAX = 8 << 20
-"""A command that expires, renews, evicts or purges keys stops after this many bytes of records.
-
-The leader proposes the rest again.
-"""
+"""An expiry, renewal, eviction or purge stops at this size of records, and the leader proposes the rest again."""
 
 INTEGER_MIN = -(1 << 63)
 INTEGER_MAX = (1 << 63) - 1
-"""The largest signed 64-bit number. It bounds counter values, their deltas, and all unsigned numbers in the data
-formats.
-"""
+"""The largest signed 64-bit number. It bounds counters, their deltas, and all unsigned numbers in the formats."""
 
 SHOWN_BYTES = 64
 """How many bytes of a key an error message shows."""

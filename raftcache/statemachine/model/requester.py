@@ -24,9 +24,7 @@ class LeaseScope(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class Requester:
-    """The user who has sent an operation, and who owns any lease or session that it creates. `scope` says whose leases
-    the user may use.
-    """
+    """The user who has sent an operation, and owns what it creates. `scope` says whose leases the user may use."""
 
     user: UserId
     scope: LeaseScope = LeaseScope.OWN

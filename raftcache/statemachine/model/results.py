@@ -22,10 +22,7 @@ TEXT_BYTES_MAX: Final = 8192
 
 
 class ValueType(IntEnum):
-    """What a key holds: a plain value (a string, in Redis' words), or one of the collections of Redis.
-
-    The numbers are part of the formats of records and backups.
-    """
+    """What a key holds: a plain value (Redis' string) or a collection. Records and backups store the numbers."""
 
     STRING = 0
     HASH = 1
@@ -45,10 +42,7 @@ TYPE_NAMES: Final = [b"string", b"hash", b"set", b"list", b"zset", b"stream", b"
 
 @dataclass(slots=True)
 class KeyEntry:
-    """A stored key with its value, version, revisions, lease and TTL.
-
-    `value` is empty in a keys-only scan, and for a key that holds a collection.
-    """
+    """A stored key with its metadata. `value` is empty in a keys-only scan, and for a collection."""
 
     key: bytes
     value: bytes
@@ -71,16 +65,12 @@ class KeyEntry:
     """The revision at which a client has last changed only the TTL, or 0 if none has since the key was written."""
 
     def without_value(self) -> "KeyEntry":
-        """Returns a copy of this entry with an empty value."""
         return replace(self, value=b"")
 
 
 @dataclass(slots=True)
 class Failure:
-    """The result of a command that the state machine refused, alike on all replicas. Nothing was changed.
-
-    `reason` names a class in `raftcache.errors`, and the node raises that error to the client.
-    """
+    """A refusal without effect, alike on all replicas. `reason` names the error class that the client gets."""
 
     reason: str
     message: str
@@ -203,9 +193,7 @@ class PickKeyResult:
     revision: Revision
     stored_key: bytes
     weight: int
-    """The shard's weight in a random choice among shards: its number of keys in the namespace, or 0 if none is in the
-    range.
-    """
+    """The shard's weight in a random choice: its number of keys in the namespace, or 0 if none is in the range."""
 
 
 @dataclass(slots=True)
@@ -231,9 +219,7 @@ class DeleteManyResult:
 
 @dataclass(slots=True)
 class TransactionResult:
-    """The result of a transaction. `succeeded` says whether its conditions held. `results` come from the branch that
-    ran.
-    """
+    """Whether a transaction's conditions held, and the `results` of the branch that ran."""
 
     revision: Revision
     succeeded: bool

@@ -77,7 +77,6 @@ def serial_of(namespace: int) -> int:
 
 
 def pinned_slot(namespace: int) -> Slot:
-    """Returns the slot that holds all keys of the pinned namespace with this number."""
     return Slot((namespace & (SLOT_COUNT - 1)) * _PINNED_STRIDE & (SLOT_COUNT - 1))
 
 
@@ -87,7 +86,6 @@ def slot_in(namespace: int, key: bytes) -> Slot:
 
 
 def slots_in(namespace: int, keys: list[bytes]) -> list[Slot]:
-    """Returns the slot in which the namespace with this number stores each of `keys`."""
     return [slot_of(key) for key in keys] if namespace < PINNED else [pinned_slot(namespace)] * len(keys)
 
 

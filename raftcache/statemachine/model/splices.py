@@ -19,17 +19,13 @@ _SPLICE_BYTES: Final = 12
 _CHECKSUM_BYTES: Final = 4
 
 _HEAD_BYTES: Final = 3
-"""The number of bytes at the start of a page that hold its count of elements. They change with every insertion,
-wherever it is, and therefore get a splice of their own.
-"""
+"""A page begins with its count of elements. That changes with every insertion, and so gets a splice of its own."""
 _COMPARED_BYTES_MAX: Final = 64 << 10
 """The most bytes that are compared at once. Comparing copies them, and larger copies need fresh memory."""
 
 
 def splices_between(old: bytes, new: bytes) -> bytes:
-    """Returns the encoded splices (byte edits) that turn `old` into `new`. They are short if the two differ in one
-    place.
-    """
+    """Returns the encoded splices that turn `old` into `new`. They are short if the two differ in one place."""
     shorter = min(len(old), len(new))
     if shorter <= _HEAD_BYTES + 2 * _SPLICE_BYTES:
         return xxh32_digest(old) + _SPLICE.pack(0, len(old), len(new)) + new
@@ -41,10 +37,7 @@ def splices_between(old: bytes, new: bytes) -> bytes:
 
 
 def apply_splices(old: bytes, splices: bytes) -> bytes:
-    """Returns `old` with the encoded byte edits `splices` applied.
-
-    Raises: `InvalidRequest` if they are malformed, or were made for other bytes than `old`.
-    """
+    """Returns `old` with `splices` applied. Raises: `InvalidRequest` if they are malformed or for other bytes."""
     parts: list[bytes] = []
     copied, at = 0, _CHECKSUM_BYTES
     while at + _SPLICE_BYTES <= len(splices):

@@ -128,7 +128,6 @@ def check_ttl(ttl_ms: int, kind: TtlKind) -> None:
 
 
 def bad_ttl_error(ttl_ms: int) -> InvalidRequest:
-    """Returns the error for a TTL duration that is out of range."""
     return InvalidRequest(
         f"the TTL is {ttl_ms} ms; it must lie between 1 ms and 100 years. Leave it out for a key that does not expire",
         metadata={"field": "ttl_ms"},

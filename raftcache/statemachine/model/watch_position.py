@@ -83,9 +83,7 @@ class WatchPosition:
         return cut
 
     def divide_like(self, later: "WatchPosition") -> None:
-        """Divides the slot ranges as in a `later` position of the same watcher, without changing any slot's revision.
-        The later position has more ranges if a shard was split in between.
-        """
+        """Divides the slot ranges as splits have in the watcher's `later` position, and keeps each slot's revision."""
         self.spans = self.within(tuple([(lo, hi) for lo, hi, _ in later.spans]))
 
     def advance(self, slot: int, revision: int) -> None:

@@ -19,8 +19,7 @@ from raftcache.statemachine.operations.operation import KeyAccess, KeyOperation,
 from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
-"""The bytes charged for a condition in addition to its key and value. They cover its encoded kind, lengths and number.
-"""
+"""What a condition is charged besides its key and value, for its encoded kind, lengths and number."""
 
 
 class ConditionKind(IntEnum):
@@ -40,10 +39,7 @@ class ConditionKind(IntEnum):
 
 
 class Comparison(IntEnum):
-    """The comparison operator of a condition.
-
-    An absent key has version 0 and revision 0, and every comparison with its value is false.
-    """
+    """A condition's operator. An absent key has version and revision 0, and fails every comparison of its value."""
 
     EQUAL = 0
     NOT_EQUAL = 1

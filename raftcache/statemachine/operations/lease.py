@@ -62,10 +62,7 @@ class LeaseOperation(Operation):
 
 
 class _LeaseIdOperation(LeaseOperation):
-    """The base class of lease operations whose only argument is a lease id.
-
-    They name no key, so their `accesses` are empty. `gateway/lease_access.py` checks the rights on the lease's keys.
-    """
+    """An operation that names only a lease's id. `gateway/lease_access.py` checks the rights on that lease's keys."""
 
     __slots__ = ()
 
@@ -138,10 +135,7 @@ class KeepAlive(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class RevokeLease(_LeaseIdOperation):
-    """An operation that ends a lease, deletes its keys and gives up its claim to a lock, all at one revision.
-
-    Result: a `RevokeLeaseResult`.
-    """
+    """Ends a lease, its keys and its claim to a lock, all at one revision. Result: a `RevokeLeaseResult`."""
 
     lease: int
     requester: Requester = ANONYMOUS
@@ -160,10 +154,7 @@ class RevokeLease(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class GetLease(_LeaseIdOperation):
-    """An operation that reads a lease's remaining time and its keys.
-
-    Result: a `LeaseResult`, with id 0 if the lease is gone.
-    """
+    """Reads a lease's remaining time and its keys. Its `LeaseResult` has the id 0 if the lease is gone."""
 
     lease: int
     requester: Requester = ANONYMOUS

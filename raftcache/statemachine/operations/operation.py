@@ -159,9 +159,7 @@ class KeyOperation(Operation):
         return False
 
     def reads(self) -> bool:
-        """Returns whether the operation's result may reveal something of the key's stored entry other than that it
-        exists. A client then needs the right to read the key.
-        """
+        """Returns whether the result may reveal more than that the key exists, and so needs the right to read it."""
         return True
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -194,9 +192,7 @@ class KeyOperation(Operation):
 
 @dataclass(slots=True)
 class Command:
-    """One write operation in the Raft log, with its slot. A session `stamp` or an `idempotency` token, but never both,
-    makes it apply once.
-    """
+    """A write in the log. A session `stamp` or an `idempotency` token, but never both, makes it apply once."""
 
     operation: Operation
     slot: Slot

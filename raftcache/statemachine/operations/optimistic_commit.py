@@ -73,8 +73,6 @@ class OptimisticCommit(Operation):
     stamp is new to its session. If one is not, and it is the only transaction, the session supplies the result, such as
     the cached result for a retry. If there are several transactions, the result is a `Failure`, which sessions never
     cache, and the caller must commit them one by one.
-
-    Result: a `CommitResult`.
     """
 
     slot: Slot
@@ -253,8 +251,6 @@ class CheckUnchanged(Operation):
     earlier time, and all keys lie in the slot of the request.
 
     Without keys it only waits until the replica's state is fresh enough for a linearizable read.
-
-    Result: a `CheckUnchangedResult`.
     """
 
     seen: list[tuple[bytes, VersionTag]]

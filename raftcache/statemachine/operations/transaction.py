@@ -38,8 +38,6 @@ class Transaction(Operation):
     """An operation that runs `then` if all `conditions` hold, and `otherwise` if not, atomically and at one revision.
 
     All keys must lie in one slot. The operations of a branch have no conditions of their own, and write different keys.
-
-    Result: a `TransactionResult`.
     """
 
     conditions: Conditions = ()
@@ -93,9 +91,7 @@ class Transaction(Operation):
     def _check_branch(
         self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: LimitsSection, *, internal: bool
     ) -> int:
-        """Validates one branch, and returns the bytes of its keys and values. It adds one key of each slot to
-        `key_by_slot`.
-        """
+        """Validates a branch, adds a key of each slot to `key_by_slot`, and returns the bytes of keys and values."""
         size = 0
         written: dict[bytes, None] = {}
         for operation in branch:

@@ -133,7 +133,6 @@ class ChangeList:
             self.data_bytes += len(note)
 
     def extend(self, later: "ChangeList") -> None:
-        """Appends all changes of the list `later`."""
         self.kinds.extend(later.kinds)
         self.namespaces.extend(later.namespaces)
         self.keys.extend(later.keys)

@@ -108,10 +108,7 @@ NO_PAUSE: Final = 1 << 60
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
-"""The hash function for records.
-
-This function and those below are bound to constants for speed, because this file takes most of a node's CPU time.
-"""
+"""This function and those below are constants for speed, because this file takes most of a node's CPU time."""
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
@@ -130,6 +127,9 @@ class KeyTable:
 
     It reads and writes their records, hides expired keys, checks quotas, and keeps the state hash and all indexes up to
     date. A *stored key* is a key as the store holds it: unchanged, or shortened with a hash if it is long.
+
+    Every method that reads or replaces a record raises `Corruption` if the record is damaged or the store hides it,
+    and `UnsupportedVersion` if a newer release wrote it.
     """
 
     def __init__(
@@ -164,17 +164,13 @@ class KeyTable:
         self.expired: dict[int, int] = {}
         """The number of expired keys removed from each namespace since the node last collected these counts."""
         self.hits: dict[int, list[bytes]] = {}
-        """The keys that local reads have hit, by namespace, for namespaces with an eviction order.
-
-        The node drains the lists and sends them to the other replicas.
-        """
+        """The local hits in each namespace with an eviction order, until the node sends them to the other replicas."""
         self.slot_indexes: dict[int, SlotIndex] = {}
         """The slot index of each namespace that a client is currently scanning in slot order."""
         self.clock_ms = 0
         """The shard time in milliseconds, as of the last applied entry."""
         self.time_of_day_ms = 0
-        """The earliest wall-clock time at which the current entry can have been proposed, in milliseconds since 1970.
-        """
+        """The earliest Unix time at which the current entry can have been proposed."""
         self.ahead_ms = 0
         """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
         self.read_hid_expired_key = False
@@ -248,11 +244,7 @@ class KeyTable:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes, namespace: int = DEFAULT_NAMESPACE) -> KeyEntry | None:
-        """Returns the entry of `key`, or None if the key is absent or expired.
-
-        Raises: `Corruption` if the record is damaged or the store hides it; `UnsupportedVersion` if a newer release
-        wrote it.
-        """
+        """Returns the entry of `key`, or None if the key is absent or expired."""
         entry = self.stored(key, namespace)
         return None if entry is None else self.if_alive(entry)
 
@@ -275,10 +267,7 @@ class KeyTable:
         return decode_record(record_key, record)
 
     def request_write(self, record_key: bytes, *, removes: bool = False) -> bool:
-        """Requests the pages that a write of this record would read, and returns whether they are cached.
-
-        Raises: `Corruption`.
-        """
+        """Requests the pages that a write of this record would read, and returns whether they are cached."""
         records = self.records
         if not records.request(record_key):
             return False
@@ -303,9 +292,7 @@ class KeyTable:
         return self.records.request_range(lo, hi, most + BLOCK_KEYS_MAX, 0) and has_values
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
-        """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key, its lease or all fields of its
-        hash have expired.
-        """
+        """Returns `entry` with its remaining `ttl_ms`, or None if it, its lease or all its fields have expired."""
         if entry.lease and not self.is_lease_alive(entry.lease):
             return None
         if entry.expiry_ms:
@@ -324,10 +311,7 @@ class KeyTable:
         return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
-        """Returns whether the stored key `key` is expired and its record has not been removed yet.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Returns whether the stored key `key` is expired and its record has not been removed yet."""
         entry = self.get_by_stored_key(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
@@ -359,8 +343,6 @@ class KeyTable:
 
         `writes` maps keys to their new values, where None deletes. The values of the keys in `collections` are the
         roots of collections.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
         """
         if namespace not in self.namespaces.limited:
             return None
@@ -440,8 +422,6 @@ class KeyTable:
 
         It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
         needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
@@ -503,8 +483,6 @@ class KeyTable:
         `slots` are the slots of the keys, if they are known. The shard must own them. The values of the keys in
         `collections` are the roots of collections, which requires `together`. The writes of the keys in `unversioned`
         count neither in their version nor in their namespace's.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
         """
         prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
         lifetime, flags, after_head = FOREVER, 0, b""
@@ -590,11 +568,7 @@ class KeyTable:
         *,
         is_root: bool = False,
     ) -> None:
-        """Writes one record at the current revision, without a quota check. Leases, locks, the pages of collections and
-        restores use it. With `is_root`, the value is the root of a collection.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Writes a record at the current revision, without a quota check. `is_root` marks a collection's root."""
         flags, after_head = encode_lifetime(lifetime)
         if len(key) > PLAIN_KEY_BYTES_MAX:
             self.work_bytes += LONG_KEY_WORK * len(key)
@@ -614,11 +588,7 @@ class KeyTable:
         )
 
     def import_record(self, record_key: bytes, record: bytes | None) -> None:
-        """Stores a record that a split copies from the parent shard. It must be verified already. If `record` is None,
-        the key is deleted.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Stores a verified record that a split copies from the parent, or deletes the key if it is None."""
         old = self._verified_record(record_key)
         if old is None and record is None:
             self.fingerprints.check_absent(record_key)
@@ -647,10 +617,7 @@ class KeyTable:
         return len(old) - value_offset(old) - HASH_BYTES
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Removes the stored `keys`, of any slots, at one new revision. Each must have a record and be listed once.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Removes the stored `keys`, of any slots, at one new revision. Each must have a record and be listed once."""
         if keys:
             self.revision = Revision(self.revision + 1)
         prefix = data_prefix(namespace)
@@ -663,11 +630,7 @@ class KeyTable:
     def set_lifetime(
         self, key: bytes, namespace: int, lifetime: Lifetime, kind: ChangeKind = ChangeKind.TTL_CHANGED
     ) -> None:
-        """Gives an existing key another TTL or lease, without changing its value and version or the shard's revision.
-        `kind` tells subscribers why.
-
-        Raises: `Corruption`, `UnsupportedVersion`.
-        """
+        """Gives an existing key another TTL or lease, at no new version or revision. `kind` tells subscribers why."""
         key = stored_key(key)
         record_key = data_prefix(namespace) + key
         old = self.records.get(record_key)
@@ -869,9 +832,7 @@ class KeyTable:
         return [] if entry is None else decode_claims(entry.value)
 
     def set_lock_claims(self, lock: bytes, leases: list[int]) -> None:
-        """Stores `leases` as the queue of `lock`, a `lock_key`, and notes it in `changed_locks`. An empty queue is
-        deleted.
-        """
+        """Stores the queue of a `lock_key`, or deletes it if `leases` is empty, and notes it in `changed_locks`."""
         if leases:
             self.put_record(lock, LOCKS, encode_claims(leases))
         else:

@@ -49,9 +49,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 
 SEARCHED_LOCKS_MAX: Final = 10_000
-"""The most locks that `locked_for_ms` reads while it looks for a lock of one namespace. If the shard has more, it
-assumes that the namespace has one.
-"""
+"""The most locks that `locked_for_ms` reads. If the shard has more, it assumes that the namespace has one."""
 
 # --- Leases -----------------------------------------------------------------------------------------------------------
 
@@ -106,9 +104,7 @@ def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
 
 
 def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
-    """Returns the lifetime of a lease that is granted or renewed now. If the lease claims a lock, its namespace's
-    `locked_until_ms` is extended to that expiry.
-    """
+    """Returns the lifetime of a lease from now. A claim to a lock extends its namespace's `locked_until_ms`."""
     expiry_ms = table.clock_ms + terms.ttl_ms
     if terms.is_claim and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
         stats.locked_until_ms = max(stats.locked_until_ms, expiry_ms)
@@ -132,9 +128,7 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
 
 
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
-    """Raises `InvalidRequest` if attaching the keys `joining` to `lease` would exceed `LEASE_KEYS_MAX` or
-    `LEASE_KEY_BYTES_MAX`.
-    """
+    """Raises `InvalidRequest` if `joining` would take `lease` beyond `LEASE_KEYS_MAX` or `LEASE_KEY_BYTES_MAX`."""
     count, size = measure_members(table.lease_members(lease), joining)
     if size > LEASE_KEY_BYTES_MAX:
         raise InvalidRequest(

@@ -128,10 +128,7 @@ class AppliedState(MetaRecord):
 
 
 class ShardPhase(IntEnum):
-    """Whether a shard serves its slots. A shard goes through the phases in this order, and never back.
-
-    The numeric values are stored.
-    """
+    """Whether a shard serves its slots. It goes through the phases in this order only. The numbers are stored."""
 
     FILLING = 0
     """A split has created the shard, and is copying records into it. It has no slots yet."""
@@ -195,7 +192,6 @@ class SessionLimits(MetaRecord):
 
     @staticmethod
     def of(limits: LimitsSection) -> "SessionLimits":
-        """Returns the session limits among a node's `limits`."""
         return SessionLimits(
             window=limits.session_window,
             reply_bytes_max=limits.session_reply_bytes_max,
@@ -209,9 +205,7 @@ class ShardUsage(MetaRecord):
     """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
 
     time_of_day_ms: U64
-    """An upper bound on the wall-clock time that corresponds to the stored shard time, in milliseconds since 1970. It
-    is 0 until a log entry has carried a wall-clock time.
-    """
+    """An upper bound on the Unix time at the stored shard time, or 0 until an entry has carried one."""
     counts: dict[U32, tuple[U64, U64, U64]]
     """Maps the number of each non-empty namespace, ascending, to `(keys, quota bytes, keys with a TTL)`."""
 

@@ -83,7 +83,6 @@ class NamespaceTable:
         self.allocation = FIRST_ALLOCATION
         self.shares: dict[int, QuotaShare] = {}
         self.stats: dict[int, NamespaceStats] = {}
-        """The statistics of each namespace in `shares`."""
         self.demand: dict[int, QuotaDemand] = {}
         # Each operation looks into the next two. Compiled code reads them faster than the fields of `shares`.
         self.default_ttls_ms: dict[int, int] = {}
@@ -188,7 +187,6 @@ class NamespaceTable:
         return self.refusal(number, epoch) is _OUTDATED
 
     def dropped_with_keys(self) -> list[int]:
-        """Returns the numbers of the dropped namespaces that still have stored keys."""
         return [number for number, used in self._usage.items() if used.keys and self.is_dropped(number)]
 
     # --- Quota checks -------------------------------------------------------------------------------------------------

@@ -63,7 +63,6 @@ class Namespace:
         return self.bytes_max, self.keys_max
 
     def is_limited(self) -> bool:
-        """Returns whether the namespace has a quota on its bytes or on its number of keys."""
         return min(self.bytes_max, self.keys_max) < UNLIMITED
 
 

@@ -88,9 +88,7 @@ class PageDeleter:
             table.discard(garbage_key, GARBAGE, ChangeKind.DELETED)
 
     def _delete_range(self, prefix: bytes, lo: int, hi: int) -> int:
-        """Deletes the pages `[lo, hi)` in order, up to the limit. Returns the page number to resume at, or `hi` if
-        done.
-        """
+        """Deletes the pages `[lo, hi)` up to the limit, and returns the number to resume at, or `hi`."""
         found = _pages_in(self._table, prefix, lo, hi, self._pages_left)
         self._pages_left -= not found
         for record_key in found:

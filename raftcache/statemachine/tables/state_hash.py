@@ -131,7 +131,6 @@ class StateHash:
         return SlotHash(0, high, low).hash()
 
     def record_count(self) -> int:
-        """Returns the number of key records in all slots."""
         count = 0
         for _, page in self._written():
             for slot_hash in page.slots:
@@ -248,5 +247,4 @@ def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
 
 
 def page_key(page: int) -> bytes:
-    """Returns the record key of a page of the state hash."""
     return TABLE_HASHES + page.to_bytes(2, "big")

@@ -90,7 +90,6 @@ class StateIndexes:
                 self.eviction_policies[namespace] = LoadedKeys()
 
     def on_preloaded(self, percent: int) -> None:
-        """Sets `preloaded_percent`."""
         self.preloaded_percent = percent
 
     def add(self, records: list[tuple[bytes, bytes]]) -> None:

@@ -55,9 +55,7 @@ class WriteSet:
         """Bytes of the values that were read, and of those that are to be written."""
         self._value_bytes_max = value_bytes_max
         self._fence: tuple[bytes, bytes] | None = None
-        """The `(key, value)` of the record in which `commit` saves the command's fencing token, or None without a
-        token.
-        """
+        """The key and value of the record in which `commit` saves the command's fencing token, if any."""
 
     @property
     def revision_after(self) -> Revision:
@@ -99,10 +97,7 @@ class WriteSet:
         return self._keys.namespaces.key_set_tag_of(self._namespace)
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
-        """Converts the TTL that a write asks for into a `Lifetime` with an absolute expiry in shard time.
-
-        `entry` is the key's current entry, or None if it is absent. It matters for `TtlKind.KEEP`.
-        """
+        """Converts a write's TTL to an expiry in shard time. `TtlKind.KEEP` takes it from the current `entry`."""
         now_ms = self._keys.clock_ms
         if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
             return self._keys.fixed_lifetime(ttl_ms, self._namespace)
@@ -115,10 +110,7 @@ class WriteSet:
         return FOREVER
 
     def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
-        """Returns the `Lifetime` for a write that may attach its key to `lease` (0 for none).
-
-        `entry` is the key's current entry. A leased key gets no default TTL, only one that the write asks for.
-        """
+        """Like `lifetime`, for a key that is attached to `lease` unless that is 0. Such a key gets no default TTL."""
         own = self.lifetime(ttl_ms, kind, entry)
         if not lease:
             return own
@@ -127,10 +119,7 @@ class WriteSet:
         return Lifetime(own.expiry_ms, own.sliding_ms, lease)
 
     def require_lease(self, lease: int, requester: Requester) -> None:
-        """Checks that `requester` may attach keys to `lease`, unless that is 0.
-
-        Raises: `LeaseExpired` if the lease is gone, or belongs to another user.
-        """
+        """Raises `LeaseExpired` if `lease` is not 0, and is gone or belongs to another user than `requester`."""
         if lease:
             leases.require_usable(self._keys, lease, requester)
 
@@ -207,10 +196,7 @@ class WriteSet:
             )
 
     def commit(self) -> None:
-        """Applies the buffered writes to the shard's keys, at one revision.
-
-        Raises: `InvalidRequest` if a key's lease is full. Nothing was changed then.
-        """
+        """Applies the writes at one revision. Raises: `InvalidRequest`, without effect, if a key's lease is full."""
         self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
         self._keys.notes = self._notes

@@ -19,9 +19,7 @@ from typing import IO
 CHANNEL_VARIABLE = "_RAFTCACHE_CHANNEL"
 """The environment variable that tells the child the file descriptor of its pipe to the parent."""
 CHANNEL_BYTES = 1 << 20
-"""The capacity of the pipe to the parent. It limits how far the child's output can run ahead of the parent's reads.
-Linux allows no more by default.
-"""
+"""The capacity of the pipe, and so how far the child can run ahead of its parent. Linux allows no more by default."""
 NICE = 10
 """The child's nice value, relative to the node's. Serving clients has priority, but the child still gets CPU time on a
 busy host.
@@ -88,9 +86,7 @@ class ChildProcess:
 
 
 def open_channel() -> IO[bytes]:
-    """Returns the pipe on which this child process sends its results. From now on the child exits as soon as its parent
-    does.
-    """
+    """Returns this child's channel. From now on the child exits as soon as its parent does."""
     descriptor = int(os.environ[CHANNEL_VARIABLE])
 
     def exit_with_parent() -> None:

@@ -55,10 +55,7 @@ class DiskFile(Protocol):
         ...
 
     def fdatasync(self) -> None:
-        """Makes the file's data and size durable.
-
-        After an error the content is unknown, and the call must not be retried.
-        """
+        """Makes the data and size durable. After an error the content is unknown, and no retry is allowed."""
 
     def size(self) -> int:
         """Returns the file's size in bytes."""
@@ -76,10 +73,7 @@ class DiskFile(Protocol):
         """
 
     def lock(self) -> bool:
-        """Tries to lock the file exclusively without waiting, and returns whether it did.
-
-        The lock lasts until `close` or process exit.
-        """
+        """Returns whether it could lock the file exclusively at once. The lock ends with `close` or the process."""
         ...
 
     def close(self) -> None: ...

@@ -64,11 +64,7 @@ def read_mirrors(disk: Disk, path: str, document_type: type[Document]) -> tuple[
 
 
 def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
-    """Reads a mirrored file that the node needs in order to start. Returns `(contents of the intact copies, paths of
-    the damaged copies)`.
-
-    Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
-    """
+    """Like `read_mirrors`, but also raises `Corruption` if a copy is damaged and none is intact."""
     intact, damaged = read_mirrors(disk, path, document_type)
     if damaged and not intact:
         raise Corruption(

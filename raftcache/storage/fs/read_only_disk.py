@@ -14,10 +14,7 @@ class ReadOnlyDisk(OsDisk):
     """A `Disk` on the real file system that raises `OSError` for every write."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
-        """Opens an existing file for reading only, and ignores `create`.
-
-        Raises: `OSError`, also if it is not a regular file.
-        """
+        """Opens an existing regular file for reading, and ignores `create`. Raises: `OSError`."""
         # Reading a pipe or a device in place of a file might never end.
         if not stat.S_ISREG(os.stat(path).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", path)

@@ -225,9 +225,7 @@ class DamagedFile:
         return places
 
     def _pages_in_place(self, page_bytes: int) -> int:
-        """Scores `page_bytes` as a guess of the page size: returns how many of the file's first pages would then begin
-        with their own page number.
-        """
+        """Scores a guess of the page size: returns how many of the first pages would begin with their own number."""
         return sum(self._read(at * page_bytes, 8) == struct.pack("=Q", at) for at in range(1, PAGES_PROBED))
 
     def _page(self, number: int) -> bytes:

@@ -60,9 +60,7 @@ _PAGES_MAX: Final = 1 << 34
 """The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
 _NO_PAGE: Final = (1 << 64) - 1
 SMALL_BYTES_MAX: Final = 1 << 20
-"""The size of the largest commit that is read without a child process. Verifying it takes up to 40 ms, while starting a
-process takes 170 ms.
-"""
+"""A commit up to this size is verified without a child process, in up to 40 ms. Starting one takes 170 ms."""
 BATCH_READS: Final = 32
 """The most pages of one level, or large values, that a scan requests from the disk at once. It requests one batch while
 it reads the one before. More would delay the syncs of the log on a disk that limits the requests per second.
@@ -311,9 +309,7 @@ class CommitReader:
         return [*lengths, length]
 
     def pages_freed_after(self, commit: int) -> int:
-        """Returns the number of pages freed since the commit whose id is `commit`. That commit must be retained, or
-        LMDB may have reused those pages.
-        """
+        """Returns how many pages were freed since the `commit` with this id, which must be retained against reuse."""
         leaves = self._leaves(self.meta.free_list, (commit + 1).to_bytes(8, "big"), None, None)
         return sum([len(value) // 8 - 1 for records in leaves for _, value in records])
 

@@ -105,10 +105,7 @@ class LmdbConfig:
     fewer free pages records stay whole, so a file may grow while 32 MiB of it are free.
     """
     readers_max: int = 16
-    """The number of LMDB reader slots.
-
-    A replica needs two for checkpoints, and one each for a snapshot, a backup and a verification.
-    """
+    """A replica needs two reader slots for checkpoints, and one each for a snapshot, a backup and a verification."""
     open_states: OpenEnvironments | None = None
     """The node's tracker that closes idle environments. With None the environment always stays open."""
     prefetcher: Prefetcher | None = None
@@ -141,9 +138,7 @@ class LmdbRecords:
         self._used = True
         """Whether the environment was used since the last `suspend_if_idle`."""
         self.wants_to_close = False
-        """Whether the owner should take a new checkpoint, so that this idle environment can be suspended. It must stay
-        open while its retained commit is older than the latest.
-        """
+        """Whether this idle environment needs a new checkpoint to be suspended, because it retains an old commit."""
         self._retained_commits: list[LmdbRetainedCommit] = []
         self._suspended: _Suspended | None = None
         self._probe: PageProbe | None = None
@@ -352,7 +347,6 @@ class LmdbRecords:
     # --- Large values ---------------------------------------------------------------------------------------------
 
     def _join(self, key: bytes, stub: bytes) -> bytes:
-        """Returns the record that the `stub` under `key` stands for."""
         lo, hi = chunk_range(key)
         return join_chunks(stub, [chunk for _, chunk in _scan(self._transaction, lo, hi)])
 
@@ -511,9 +505,7 @@ class LmdbRetainedCommit:
         self._owner = owner
 
     def attach(self, environment: lmdb.Environment) -> None:
-        """Begins the read transaction that retains this commit, which must be the last one in `environment`. Call it
-        again whenever the environment is reopened.
-        """
+        """Retains this commit, which must be the last in `environment`. Call it again after each reopening."""
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
     def retain(self) -> None:

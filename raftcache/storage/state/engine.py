@@ -132,9 +132,7 @@ class StateEngine(Protocol):
         """Closes the database, if it is open, without a commit or a sync. That releases all retained commits."""
 
     def space(self) -> tuple[int, int]:
-        """Returns `(used bytes, limit)`. Only pages that hold records count as used, and a limit of 0 means no limit.
-        Raises: `StateLost`.
-        """
+        """Returns the bytes of the pages with records, and their limit or 0 for none. Raises: `StateLost`."""
         ...
 
     def replaced_bytes(self) -> int:
@@ -145,10 +143,7 @@ class StateEngine(Protocol):
         ...
 
     def unused_bytes(self) -> int:
-        """Returns the bytes of the pages in the database's file that hold no records, whether they are retained or not.
-
-        Raises: `StateLost`.
-        """
+        """Returns the bytes of the file's pages without records, retained or not. Raises: `StateLost`."""
         ...
 
     def is_fragmented(self) -> bool:
@@ -175,9 +170,6 @@ class StateEngine(Protocol):
 
 
 def verify_records(records: Records, *, format: str, root: bytes) -> Checkpoint:
-    """Checks all `records` of the commit `root` against their checksums and totals, and describes that commit.
-
-    Raises: `Corruption` if they are inconsistent.
-    """
+    """Checks the checksums and totals of the commit `root`, and describes it. Raises: `Corruption`."""
     require_intact(records)
     return Checkpoint.of(records, format=format, root=root)

@@ -50,8 +50,6 @@ class FileCheck:
 
 
 def _differs(file: DiskFile, size: int, offset: int) -> bool:
-    """Returns whether the `size` bytes at `offset` differ between the disk and the page cache. It returns False if they
-    were overwritten during the comparison.
-    """
+    """Returns whether these bytes differ between disk and page cache, and were not overwritten meanwhile."""
     cached = file.pread(size, offset)
     return cached != file.pread_uncached(size, offset) and cached == file.pread(size, offset)

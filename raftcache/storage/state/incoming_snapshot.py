@@ -80,9 +80,7 @@ class IncomingSnapshotFile:
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether so many received bytes await a disk sync that the sender should pause. If so, `resume` is
-        called when it may go on.
-        """
+        """Returns whether the sender should pause for the disk. If so, `resume` is called when it may go on."""
         if self._draft.unsynced < UNSYNCED_BYTES_MAX:
             return False
         self._resume = resume

@@ -59,10 +59,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of(records: Records, *, format: str, root: bytes) -> "Checkpoint":
-        """Returns the checkpoint of the commit `root`, with the log position and totals read from its `records`.
-
-        Raises: `Corruption` if those records are damaged, or the state was not flushed completely.
-        """
+        """Describes the commit `root`. Raises: `Corruption` if its `records` are damaged or not wholly flushed."""
         state = AppliedState.load(records)
         return Checkpoint(
             format=format,
@@ -121,9 +118,7 @@ class ManifestWriter:
         self.sequence = 0
         """The sequence number of the last manifest that was read, or created by `next_manifest`."""
         self.sync_failure: SyncFailed | None = None
-        """The error of the first failed sync, which all later calls raise again. A retried sync could report success
-        although the data is lost.
-        """
+        """The first failure, which all later calls raise again, because a retry could succeed without the data."""
         self._disk = disk
         self._directory = directory
         self._lock = threading.Lock()
@@ -152,12 +147,10 @@ class ManifestWriter:
             return repair_manifest(self._disk, self._directory, manifest) if manifest.sequence == self.sequence else []
 
     def sync_database(self, path: str) -> None:
-        """Makes all writes to the database file at `path` durable."""
         with self._syncing():
             self._sync_file(path)
 
     def _sync_file(self, path: str) -> None:
-        """Makes all writes to the file at `path` durable."""
         with closing(self._disk.open(path)) as file, fatal_on_error(path):
             file.fdatasync()
 
@@ -178,7 +171,6 @@ class ManifestWriter:
 
 
 def manifest_paths(directory: str) -> tuple[str, str]:
-    """Returns the paths of both copies of the manifest in `directory`."""
     return f"{directory}/{MANIFEST_FILE}", f"{directory}/{MANIFEST_FILE}{MIRROR}"
 
 
@@ -189,19 +181,13 @@ def read_manifest(disk: Disk, directory: str) -> tuple[CheckpointManifest | None
 
 
 def write_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> None:
-    """Durably replaces both copies of the manifest.
-
-    Raises: `OSError`, after which each copy is the old or the new one; `SyncFailed`.
-    """
+    """Durably replaces both copies. Raises: `OSError`, after which each is the old or the new one; `SyncFailed`."""
     for path in manifest_paths(directory):
         _replace(disk, directory, path, seal(manifest))
 
 
 def erase_manifest(disk: Disk, directory: str) -> None:
-    """Durably empties both copies of the manifest in `directory`, so that the replica has no checkpoint any more.
-
-    It needs no disk space. Raises: `OSError`, `SyncFailed`.
-    """
+    """Durably empties both copies of the manifest, which needs no disk space. Raises: `OSError`, `SyncFailed`."""
     for path in filter(disk.exists, manifest_paths(directory)):
         with closing(disk.open(path)) as file:
             file.truncate(0)

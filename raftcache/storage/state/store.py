@@ -312,20 +312,14 @@ class StateStore:
                 self._publish_now(structs.replace(marked, outdated=True))
 
     def discard(self) -> None:
-        """Deletes the database in the background. It must be damaged or marked as outdated.
-
-        Raises: `StateLost`, `SyncFailed`.
-        """
+        """Deletes a damaged or outdated database in the background. Raises: `StateLost`, `SyncFailed`."""
         self.refuse("it was discarded to make room for a snapshot")
         with self._as_state_lost():
             for generation in self._generations():
                 self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
 
     def destroy(self) -> None:
-        """Closes the store and deletes the replica's directory in the background, after the replica has left its group.
-
-        It never raises. After a crash, call it again.
-        """
+        """Closes the store, and deletes its directory in the background. It never raises. Repeat it after a crash."""
         self.close()
         self._tasks.remove(self.directory)
 

@@ -37,9 +37,7 @@ class StateTasks(BackgroundTasks):
         self._directory = directory
         self._disk = disk
         self._removal_lock = threading.Lock()
-        """Serializes the deletion of directories. Two threads could otherwise race to delete a directory and its
-        parent.
-        """
+        """Keeps two threads from racing to delete a directory and its parent."""
 
     def run(
         self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]

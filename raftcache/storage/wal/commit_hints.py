@@ -24,9 +24,7 @@ CommitHints = Mapping[ReplicaId, tuple[Index, Term]]
 
 
 def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hints: CommitHints) -> None:
-    """Saves each replica's last known committed index and term. It ignores I/O errors, because without these hints a
-    restarted node just waits for a leader.
-    """
+    """Saves the hints. It ignores I/O errors, because without them a restarted node just waits for a leader."""
     fields = {
         "version": COMMIT_HINTS_VERSION,
         "cluster": cluster,
@@ -45,9 +43,7 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
 
 
 def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
-    """Returns each replica's saved committed index and term. The result is empty if the file is missing, damaged or
-    from another cluster.
-    """
+    """Returns the saved hints, or none if the file is missing, damaged or from another cluster."""
     try:
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)
         if checksum != b"%08x" % crc32c(body):

@@ -37,10 +37,7 @@ from raftcache.storage.fs.file_header import check_format, check_owner
 FORMAT_VERSION = 1
 
 WalPosition = NewType("WalPosition", int)
-"""A position in the WAL: the segment number in the high bits, and the offset in its file in the low 32.
-
-It only increases.
-"""
+"""A position in the WAL, which only increases: the segment's number, and in the low 32 bits the offset in it."""
 
 NO_POSITION = WalPosition(0)
 """A WAL position that precedes all real ones, because segment numbers start at 1."""
@@ -75,7 +72,6 @@ assert SEGMENT_HEADER_BYTES == 64
 
 
 def encode_segment_header(cluster: ClusterId, node: NodeId, number: int, size: int = 0) -> bytes:
-    """Returns the header of a segment that is created with `size` bytes."""
     fields = _SEGMENT_HEADER.pack(SEGMENT_MAGIC, FORMAT_VERSION, size, cluster, node, number)
     return fields + _CRC.pack(crc32c(fields))
 
@@ -164,9 +160,7 @@ class WalBatchHeader:
 
 
 def claimed_size(header: bytes) -> int:
-    """Returns a batch's total bytes according to its unverified `header`, or `BATCH_HEADER_BYTES` if `header` is
-    truncated.
-    """
+    """Returns a batch's bytes by its unverified `header`, or `BATCH_HEADER_BYTES` if that is truncated."""
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
 
@@ -337,9 +331,7 @@ class OpeningRecord:
 
 @dataclass(slots=True)
 class ReleaseRecord:
-    """A WAL record that releases the segments below `first_segment`. They may be deleted once this record is known to
-    be synced.
-    """
+    """Releases the segments below `first_segment`, which may be deleted once this record is known to be synced."""
 
     first_segment: int
 
@@ -474,12 +466,7 @@ class WalBatchBuilder:
 
 
 def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[WalRecord]:
-    """Decodes the records of a `batch` whose checksum is valid.
-
-    `content` is its segment's data, and `path` is used in errors.
-
-    Raises: `Corruption` if a record is malformed nevertheless.
-    """
+    """Decodes a valid `batch` in the `content` of the segment at `path`. Raises: `Corruption` for a bad record."""
     records: list[WalRecord] = []
     at = batch.offset + BATCH_HEADER_BYTES
     try:

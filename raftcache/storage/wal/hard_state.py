@@ -48,32 +48,23 @@ _CRC = struct.Struct("<I")
 MIRRORS = ("hard_state.a", "hard_state.b")
 
 RESERVE_BYTES = 64 << 10
-"""The size that a hard-state file is allocated with, enough for about 890 replicas.
-
-Terms and votes can thus be saved on a full disk.
-"""
+"""A file is allocated for about 890 replicas, so that terms and votes can be saved on a full disk."""
 
 
 def hard_state_paths(directory: str) -> tuple[str, str]:
-    """Returns the paths of both hard-state files in the WAL's `directory`."""
     return f"{directory}/{MIRRORS[0]}", f"{directory}/{MIRRORS[1]}"
 
 
 @dataclass(slots=True)
 class LogSummary:
-    """The shard and last entry of each replica's log, as of the WAL's last known synced position.
-
-    It is stored in the hard-state files, so that recovery can detect entries that a damaged WAL has lost.
-    """
+    """The shard and last entry of each log at the watermark, by which recovery detects entries lost to damage."""
 
     shards: dict[ReplicaId, ShardId] = field(default_factory=dict)
     ends: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     """For each log that has lost entries to damage, the last entry that it may have had."""
     closed: bool = False
-    """Whether this summary was saved while the WAL was closed to writes. If so, nothing beyond the synced position was
-    acknowledged.
-    """
+    """Whether the WAL was closed to writes, so that nothing beyond the synced position was acknowledged."""
 
 
 @dataclass(slots=True)
@@ -210,10 +201,7 @@ class HardStateFiles:
         return self._changed
 
     def reserve(self, replicas: int) -> None:
-        """Allocates enough space in both files for this many replicas, so that later saves succeed on a full disk.
-
-        Raises: `StorageFull`, with nothing changed.
-        """
+        """Allocates space for this many replicas, for saves on a full disk. Raises: `StorageFull`, without effect."""
         needed = _HEADER.size + _SUMMARY.size + replicas * (_SLOT.size + _LOG.size) + _CRC.size
         for path, file in zip(self._paths, self._files, strict=True):
             try:
@@ -312,9 +300,7 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
 
 
 def _padded(data: bytes, existing: list[DiskFile]) -> bytes:
-    """Pads the content of a new hard-state file, so that later saves succeed on a full disk. It reserves at least as
-    much space as the `existing` files.
-    """
+    """Pads a new file at least to the size of the `existing` ones, so that later saves succeed on a full disk."""
     return data.ljust(max([RESERVE_BYTES, *(file.size() for file in existing)]), b"\0")
 
 

@@ -20,10 +20,7 @@ PAGE_BYTES = 4 << 20
 
 
 class WalInspection:
-    """A read-only view of a WAL, with the logs and the damage that a node would find at startup.
-
-    Its files stay open until `close`.
-    """
+    """A read-only view of the logs and the damage that a start would find. Its files stay open until `close`."""
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], recovered: RecoveredWal, table: HardStateTable | None

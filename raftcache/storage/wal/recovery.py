@@ -72,7 +72,6 @@ from raftcache.storage.wal.segment import (
 )
 
 _MAGIC_OFFSET = 4
-"""The offset of the magic number within a batch."""
 
 ADVICE = (
     "This node refuses to start rather than forget what it acknowledged. If the disk is sound and an intact copy of the "
@@ -90,9 +89,7 @@ class ScannedSegment:
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
     """The header and records of every batch with a valid checksum, by offset, even if it follows an invalid one."""
     damaged: set[int]
-    """The offsets of the damaged batches that directly follow a valid batch. A damaged batch was written completely,
-    but is invalid now.
-    """
+    """The offsets of the completely written but invalid batches that directly follow a valid one."""
     blank: bool
     """Whether the file has only zeros after its header, so it was preallocated and never used."""
     whole: bool
@@ -128,9 +125,7 @@ class RecoveredWal:
     number_max: int = 0
     """The highest number of any segment file, including files that are no longer part of the log."""
     salvaged: bool = False
-    """Whether the WAL was too damaged for a normal replay, so that recovery kept what it could. Only then are `damage`,
-    `floors` and `remnants` filled.
-    """
+    """Whether the WAL was too damaged for a replay. Only then are `damage`, `floors` and `remnants` filled."""
     damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
     """The numbers of the segments that may hold entries which could not be read."""
@@ -369,7 +364,6 @@ class _Replay:
         return recovered.end
 
     def _follows(self, batch: WalBatchHeader) -> bool:
-        """Returns whether `batch` directly follows the last replayed one."""
         return batch.previous_crc == self._recovered.last_crc and batch.sequence == self._recovered.sequence + 1
 
     def _apply(self, record: WalRecord, segment: int) -> None:
@@ -397,9 +391,7 @@ class _Replay:
                 assert_never(record)
 
     def _entries(self, record: EntriesRecord, segment: int) -> None:
-        """Appends the entries of `record` to their log. If they are copies from an older segment (`record.moved`), it
-        points the log at their new location instead.
-        """
+        """Appends the entries of `record` to their log, or points it at their new location if they have `moved`."""
         log = self._recovered.logs[record.replica]
         if record.moved:
             log.restore_moved(
@@ -442,9 +434,7 @@ class _Replay:
         )
 
     def check_complete(self) -> None:
-        """Raises `Corruption` if entries are missing: the oldest segment's opening record lists them, but replay has
-        not found them in any segment.
-        """
+        """Raises `Corruption` if the replay has not found all entries that the first opening record lists."""
         for log in self._recovered.logs.values():
             if log.oldest_segment() == UNKNOWN_SEGMENT:
                 raise Corruption(

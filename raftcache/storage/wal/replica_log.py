@@ -37,10 +37,7 @@ ENTRY_OVERHEAD_BYTES = 128
 """The memory of a cached `Entry` beyond its data, which counts towards the cache's limit."""
 
 READ_GAP_BYTES_MAX = 16 << 10
-"""The largest gap between two entries that are still read with one call.
-
-Copying 16 KiB takes as long as two system calls.
-"""
+"""Entries this far apart are still read with one call, because copying 16 KiB takes as long as two system calls."""
 
 _KINDS = tuple(EntryKind)
 
@@ -167,10 +164,7 @@ class ReplicaLog:
     # --- What the node reads ------------------------------------------------------------------------------------------
 
     def configurations(self, *, after: Index) -> list[tuple[Index, Configuration]]:
-        """Returns the index and content of each Raft configuration entry above `after`, in order.
-
-        A restart needs them (Thesis §4.1).
-        """
+        """Returns the index and content of each configuration above `after`, in order, for a restart (Thesis §4.1)."""
         found = []
         position = self._kinds.find(EntryKind.CONFIGURATION, max(0, after - self.start_index))
         while position >= 0:
@@ -181,9 +175,7 @@ class ReplicaLog:
         return found
 
     def index_keeping(self, bytes_max: int, *, upto: Index) -> Index:
-        """Returns the index to compact to, so that the remaining entries up to and including `upto` have at most
-        `bytes_max` of data.
-        """
+        """Returns the index to compact to, so that at most `bytes_max` of data remain up to and including `upto`."""
         index = min(upto, self.last_index())
         kept = 0
         while index > self.start_index:
@@ -325,9 +317,7 @@ class ReplicaLog:
             self._runs.clear()
 
     def move(self, first_index: Index, *, lengths: Sequence[int], segment: int, offset: int) -> None:
-        """Records that the entries from `first_index` on were copied to `offset` in a newer `segment`. `lengths` has
-        the size in bytes of each copied entry.
-        """
+        """Records that the entries from `first_index` on, of `lengths` bytes, now lie at `offset` of `segment`."""
         count = len(lengths)
         position = first_index - self.start_index - 1
         assert position >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
@@ -423,9 +413,7 @@ class ReplicaLog:
     # --- Inside --------------------------------------------------------------------------------------------------------
 
     def _reset(self, index: Index, term: Term, *, entries: int) -> None:
-        """Empties the log, so that it continues after the entry with `index` and `term`. It then adds `entries`
-        placeholder entries, for recovery to fill in.
-        """
+        """Restarts the log after `index` and `term`, with `entries` placeholders for recovery to fill in."""
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
@@ -548,15 +536,10 @@ class EntryCache:
         self.read_failed = False
         """Whether some log may have an unreadable entry. While it is false, nobody needs to check each log."""
         self._queue: deque[tuple[ReplicaLog, Index]] = deque()
-        """The `(log, last index)` of each append, oldest first.
-
-        A pair may refer to entries that its log has already dropped, which is harmless.
-        """
+        """The log and last index of each append, oldest first. It is harmless if the log has dropped those entries."""
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:
-        """Records that `log` has cached `size` more bytes, in entries up to `last_index`. Evicts entries if over the
-        limit.
-        """
+        """Counts `size` bytes that `log` has cached up to `last_index`, and evicts entries beyond the limit."""
         self.bytes_held += size
         self._queue.append((log, last_index))
         # Every append holds an entry, so a longer queue names appends of which nothing is held any more.
@@ -573,10 +556,7 @@ class EntryCache:
 
 
 def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
-    """Returns which entries `pieces` hold, as one index range for each term of each piece.
-
-    A piece is a log, or a run of entries that disk damage has cut off from one.
-    """
+    """Returns one range of indexes for each term of each log or remnant in `pieces`."""
     return [span for log in pieces for span in spans_of(log.term, after=log.start_index, last=log.last_index())]
 
 

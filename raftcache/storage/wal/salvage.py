@@ -93,9 +93,7 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All intact entries of one replica, each linked to its predecessor. They form a tree, because the WAL still holds
-    entries that Raft has truncated from the log and replaced.
-    """
+    """A replica's intact entries, linked to their predecessors. Truncated ones in the WAL form branches."""
 
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
@@ -139,12 +137,7 @@ class _EntryTree:
 
 
 class _Salvage:
-    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them.
-
-    If a log has a gap, its *floor* is the highest term and index that it may have reached before the damage. Its
-    *remnants* are the intact entries that could not be joined to it. A *torn tail* is an unacknowledged write that a
-    crash has interrupted.
-    """
+    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them."""
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
@@ -242,9 +235,7 @@ class _Salvage:
         return True
 
     def _suspect(self, upto: WalPosition) -> None:
-        """Protects the segments from the last valid batch to `upto` from deletion, even if the WAL has released them,
-        because they may hold lost entries.
-        """
+        """Keeps the segments from the last valid batch to `upto`, even released ones: they may hold lost entries."""
         first, last = sorted((unpack_position(self._recovered.end)[0], unpack_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
@@ -266,17 +257,13 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Takes the end of each replica's log from the summary in the hard-state files. Call it on reaching the WAL
-        position at which that summary was saved. Later calls do nothing.
-        """
+        """Takes the logs' ends from the `LogSummary`, only once. Call it at the position where that was saved."""
         if self._summary_due:
             self._summary_due = False
             self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
-        """Records where each replica's log is known to end. `ends` has the last term and index of every replica, so one
-        that is missing from it counts as removed.
-        """
+        """Records the last term and index of each log. A replica that is not in `ends` counts as removed."""
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)

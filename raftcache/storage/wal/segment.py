@@ -48,7 +48,6 @@ class Segment:
 
 
 def segment_path(directory: str, number: int) -> str:
-    """Returns the path of the WAL segment file with this `number` in `directory`."""
     return f"{directory}/{number:016x}.wal"
 
 

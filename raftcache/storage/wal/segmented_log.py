@@ -249,9 +249,7 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Stops writing to the segment `number` by switching to a spare. It does nothing if there is no spare, or if
-        the log is already past that segment. Returns whether the log now writes to a later segment.
-        """
+        """Switches from the segment `number` to a spare if there is one, and returns whether the log is past it."""
         if self.end >> OFFSET_BITS <= number and self.spares:
             self._switch_segment()
         return self.end >> OFFSET_BITS > number

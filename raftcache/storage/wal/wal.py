@@ -87,10 +87,7 @@ UNKNOWN_END = 1 << 62
 """A WAL position above all real ones. It is reported as the end of a WAL whose tail was lost to damage."""
 
 UNDIVIDED = 1 << 60
-"""A batch size limit that is never reached.
-
-A write is first encoded with it, and split only if it turns out too large.
-"""
+"""A limit that no batch reaches. A write is first encoded with it, and split only if it turns out too large."""
 
 
 @dataclass(slots=True)
@@ -102,10 +99,7 @@ class ReplicaWrite:
     """Consecutive entries to append. If the log has the first one's index, it is truncated there (Raft §5.3)."""
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
-    """An installed snapshot: all entries are dropped, and the log restarts after it.
-
-    It must not lie before the log's start.
-    """
+    """An installed snapshot, after which the log restarts without entries. It must not lie before the log's start."""
     compact_to: Index | None = None
     """The index up to which entries are dropped, inclusive."""
 
@@ -161,9 +155,7 @@ class Wal:
         self._floors = recovered.floors
         self._remnants = recovered.remnants
         self._damaged_through = recovered.number_max if recovered.salvaged else 0
-        """The number of the newest damaged segment, or 0. It and all older segments must be deleted, once their live
-        entries are moved out.
-        """
+        """The newest damaged segment, or 0. It and all older ones must be evacuated and deleted."""
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
         """The last term and index of each log, already encoded, so that a `LogEndsRecord` only concatenates them."""
         self._bytes_since_ends = 0
@@ -308,16 +300,11 @@ class Wal:
 
     @property
     def full(self) -> bool:
-        """Whether the last attempt to allocate a segment found the disk full.
-
-        Proposals should be refused until an allocation succeeds.
-        """
+        """Whether the last allocation of a segment found the disk full, so that proposals should be refused."""
         return self._tail.full
 
     def retained_by(self) -> ReplicaId | None:
-        """Returns the replica whose log keeps the oldest segment from being deleted, or None. If several do, it picks
-        the largest log. Compacting that log frees disk space.
-        """
+        """Returns the replica with the largest log that keeps the oldest segment from being deleted, or None."""
         held = [
             (oldest, -log.data_bytes, log.replica) for log in self._logs.values() if (oldest := log.oldest_segment())
         ]
@@ -481,18 +468,13 @@ class Wal:
         ]
 
     def mark_damaged(self, segment: int, damage: WalDamage) -> None:
-        """Records `damage` in a segment, so that its live entries are moved out and the file is deleted.
-
-        It may be called while a thread syncs the WAL.
-        """
+        """Has a segment with `damage` evacuated and deleted. It may be called while a thread syncs the WAL."""
         if segment > self._damaged_through and segment in self._tail.segments:
             self._damaged_through = segment
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """Marks the segments in which reads have failed as damaged. Only the first unreadable entry of each log or
-        remnant counts.
-        """
+        """Marks the segment of the first unreadable entry of each log and remnant as damaged."""
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
@@ -542,9 +524,7 @@ class Wal:
 
     @property
     def needs_spare(self) -> bool:
-        """Whether a spare segment is urgent: the next large write would have to allocate one, which takes as long as a
-        dozen syncs.
-        """
+        """Whether the next large write would have to allocate a segment, which takes as long as a dozen syncs."""
         return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
@@ -557,10 +537,7 @@ class Wal:
         self._tail.preallocate()
 
     def delete_unneeded_segments(self) -> None:
-        """Deletes the segments that hold no live entry.
-
-        Call it about once a second after compactions; it costs three syncs.
-        """
+        """Deletes the segments without live entries. It costs three syncs, so call it about once a second."""
         needed = self._oldest_needed()
         if needed > min(self._tail.segments):
             # On a full disk the next call tries again, and `full` tells the callers.
@@ -662,7 +639,6 @@ class Wal:
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        """Builds the first batch of the segment `number`."""
         logs = [self._logs[replica] for replica in self.replicas()]
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         builder = WalBatchBuilder()
@@ -730,10 +706,7 @@ class Wal:
                     self._note_end(log, in_summary=True)
 
     def _save_hard_state(self, *, closed: bool = False) -> None:
-        """Saves the hard state with the synced WAL position and a summary of all logs.
-
-        Call it only right after a sync, because the summary must describe the logs at that position.
-        """
+        """Saves the hard state, the watermark and the `LogSummary`, which agree only right after a sync."""
         shards = {replica: log.shard for replica, log in self._logs.items()}
         ends = {replica: log.end() for replica, log in self._logs.items()}
         summary = LogSummary(shards, ends, dict(self._floors), closed)

@@ -43,7 +43,6 @@ class MigrationReport:
         self.maybe_show_progress()
 
     def maybe_show_progress(self) -> None:
-        """Prints a progress note if one is due."""
         if (now_ns := self._clock.monotonic_ns()) - self._shown_ns >= PROGRESS_EVERY_NS:
             self._shown_ns = now_ns
             note(f"read {plural(self.keys, 'key')} and {plural(self.elements, 'element')}{self.position()}")

@@ -101,7 +101,6 @@ class Http2Channel:
         self._dial()
 
     def close_idle(self) -> None:
-        """Closes the connections that have no calls on them."""
         for connection in [each for each in self._connections if not each.http2.streams]:
             connection.close()
 

@@ -122,7 +122,6 @@ class BlockingConnection(ConnectionState):
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def _fail(self, error: OSError) -> None:
-        """Closes the connection because of a socket error."""
         from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
 
         self.close(describe_connection_error(error) or "the connection was closed", error_class_of(error))

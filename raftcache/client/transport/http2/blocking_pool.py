@@ -44,9 +44,7 @@ CHECKED_OUT_MAX: Final = 4
 cheaper on one shared connection, where one read brings many responses.
 """
 CONNECTIONS_MAX: Final = CHECKED_OUT_MAX + 4
-"""The maximum number of usable connections to one endpoint. Each shared one carries up to 1,000 calls; further calls
-wait.
-"""
+"""The most usable connections to one endpoint. Each shared one carries up to 1,000 calls; further calls wait."""
 IDLE_SECONDS_MAX: Final = 60.0
 """A connection that was idle for this long is not used again. Nothing reads an idle connection, so the node's PING goes
 unanswered, and the node closes it 20 s later.
@@ -84,8 +82,7 @@ class BlockingPool:
         """The connections without calls, with the most recently used one last."""
         self._checked_out: set[BlockingConnection] = set()
         self._shared: dict[BlockingConnection, socket.socket] = {}
-        """The connections that several callers share. Each maps to a socket that wakes its thread when a byte is
-        written to it."""
+        """The shared connections, each with a socket on which a byte wakes its thread."""
         self._woken: set[BlockingConnection] = set()
         """The shared connections whose threads have been woken, and have not run since."""
         self._waiting: deque[Exchange] = deque()

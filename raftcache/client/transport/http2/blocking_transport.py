@@ -112,10 +112,7 @@ class BlockingTransport:
         _disconnect(self._pools, self._process_id)
 
     def _pool(self, endpoint: str) -> BlockingPool:
-        """Returns the connection pool of `endpoint`, and creates it on first use.
-
-        Raises: `ConfigError` if the TLS files cannot be loaded; `InheritedCall` in a forked child.
-        """
+        """Returns the endpoint's pool. Raises: `ConfigError` for unusable TLS files; `InheritedCall` after a fork."""
         if self._process_id != os.getpid():
             # Greenlets survive a fork, and so do watches and pipelines.
             raise InheritedCall("this was opened before a fork, and belongs to the parent process")
@@ -282,9 +279,7 @@ class BlockingStream(StreamState):
             self._pool.update_call(self, change)
 
     def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
-        """Blocks until `condition()` is true. The caller holds the pool's lock. Raises: `TimeoutError` after `seconds`,
-        unless that is None.
-        """
+        """Waits for `condition()`, with the pool's lock held. Raises: `TimeoutError` after `seconds`, if given."""
         until_ns = None if seconds is None else self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
         while True:
             if self.connection is None:

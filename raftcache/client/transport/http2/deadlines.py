@@ -20,9 +20,7 @@ class DeadlineTimer:
         self._loop = loop
         self._clock = clock
         self._buckets: dict[int, set[Exchange]] = {}
-        """The calls by their deadline, counted in units of `BUCKET_NS`. Invariant: while there are buckets, the timer
-        is set for the earliest.
-        """
+        """The calls by deadline, in units of `BUCKET_NS`. Invariant: the timer is set for the earliest, if any."""
         self._timer: asyncio.TimerHandle | None = None
         self._first = 0
 
@@ -73,7 +71,6 @@ class DeadlineTimer:
 
 
 def _expire(call: Exchange) -> None:
-    """Fails a call as timed out."""
     # A call that has a connection counts as sent, even if it still waits to be written. It will be written, followed by
     # its reset, and the node may execute it before it sees the reset.
     call.give_up(attempt_timed_out(call.endpoint, sent=call.connection is not None))

@@ -16,9 +16,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError, Unauthenticated, Unavailable
 
 CONNECT_SECONDS: Final = 2.0
-"""The timeout for the TCP connection, the TLS handshake and the node's first HTTP/2 SETTINGS together. One lost TCP
-packet costs a second.
-"""
+"""The timeout for TCP, TLS and the node's first SETTINGS together. One lost TCP packet costs a second."""
 FAILOVER_DELAY_SECONDS: Final = 0.5
 """How long a call waits for a connection before it goes to another endpoint. RFC 8305 §8 gives TCP 250 ms; this includes TLS and the
 first SETTINGS."""
@@ -53,9 +51,7 @@ class DialHistory:
         self.last_error = DialFailure("")
         """The reason why the last attempt to connect failed."""
         self.unresponsive = False
-        """Whether the last attempt to connect took longer than `FAILOVER_DELAY_SECONDS`, or the last connection missed
-        a PING.
-        """
+        """Whether the last dial took over `FAILOVER_DELAY_SECONDS`, or the last connection missed a PING."""
         self._next_ns = 0
 
     def may_dial(self, now_ns: int) -> bool:

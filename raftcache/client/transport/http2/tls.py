@@ -72,9 +72,7 @@ def client_context(tls: Tls) -> ssl.SSLContext:
 
 
 def describe_connection_error(error: BaseException) -> str:
-    """Returns why a connection to a node failed. If a certificate was refused, it says whose: the client's or the
-    node's.
-    """
+    """Returns why a connection to a node failed, and whose certificate was refused, if any."""
     return describe_dial_error(error, us="this client", them="the node")
 
 

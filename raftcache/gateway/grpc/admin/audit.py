@@ -23,9 +23,7 @@ _REMOVAL_EVENTS: Final = {"DropNamespace": "namespace_dropped", "ReplaceNamespac
 
 
 class CallAuditor:
-    """Writes the calls of one admin method to the audit log. The method's `Audit` value says which calls: all, none, or
-    one a minute for each user, backup and result.
-    """
+    """Writes those calls of one admin method to the audit log that its `Audit` value selects."""
 
     def __init__(self, audit: Audit, clock: Clock) -> None:
         self._audit = audit
@@ -36,9 +34,7 @@ class CallAuditor:
 
     @contextmanager
     def recording(self, caller: AdminCaller, request: Message) -> Iterator[None]:
-        """Wraps one admin call, and records it when it succeeds or fails. The result is `OUTCOME_UNKNOWN` if the call
-        is cancelled, or has failed but may have taken effect.
-        """
+        """Records how an admin call ends: as `OUTCOME_UNKNOWN` if it is cancelled, or its error is indefinite."""
         # The call may delete its own user.
         user, result = caller.verified_user, OutcomeUnknown.reason
         try:

@@ -90,7 +90,6 @@ class AuthService:
     # --- Users --------------------------------------------------------------------------------------------------------
 
     async def add_user(self, request: auth_pb2.AddUserRequest, caller: AdminCaller) -> auth_pb2.AddUserResponse:
-        """Adds a user with roles, and optionally a password and a certificate name."""
         change = await self._admin.users.add(
             caller,
             request.name,
@@ -103,7 +102,6 @@ class AuthService:
     async def change_user(
         self, request: auth_pb2.ChangeUserRequest, caller: AdminCaller
     ) -> auth_pb2.ChangeUserResponse:
-        """Changes the roles or the certificate name of a user."""
         change = await self._admin.users.change(
             caller,
             request.name,
@@ -149,7 +147,6 @@ class AuthService:
     async def create_role(
         self, request: auth_pb2.CreateRoleRequest, caller: AdminCaller
     ) -> auth_pb2.CreateRoleResponse:
-        """Creates a role with the request's rights."""
         change = await self._admin.roles.create(caller, request.name, _to_role(request.rights))
         return auth_pb2.CreateRoleResponse(change=_change_message(change))
 
@@ -198,7 +195,6 @@ class AuthService:
     async def revoke_token(
         self, request: auth_pb2.RevokeTokenRequest, caller: AdminCaller
     ) -> auth_pb2.RevokeTokenResponse:
-        """Revokes an API token by its id."""
         return auth_pb2.RevokeTokenResponse(change=_change_message(await self._admin.tokens.revoke(caller, request.id)))
 
     async def list_tokens(

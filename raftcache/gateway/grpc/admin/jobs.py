@@ -36,9 +36,7 @@ class JobService:
         return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
 
     async def get_job(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
-        """Returns a job by its id or idempotency key, or an empty response if there is none. With `steps`, it also says
-        what each of the job's shards waits for.
-        """
+        """Returns a job by its id or idempotency key, or an empty response. `steps` adds what its shards wait for."""
         job = await self._admin.jobs.find(request.name) if request.name else None
         if job is None:
             return admin_pb2.GetJobResponse()

@@ -19,9 +19,7 @@ class Audit(Enum):
     NEVER = "never"
     ALWAYS = "always"
     PER_BACKUP = "per backup"
-    """Records calls with the same user, backup and result only once a minute, because one backup or restore makes
-    thousands of them.
-    """
+    """Records one call a minute for each user, backup and result, because a backup or restore makes thousands."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -40,12 +38,10 @@ def _any_user(caller: AdminCaller, request: Any) -> None:
 
 
 def _namespace_admin(caller: AdminCaller, request: Any) -> None:
-    """Admits a caller who may administer the namespace that the request names."""
     caller.require_namespace_admin(request.name)
 
 
 def _namespace_admin_or_operator(caller: AdminCaller, request: Any) -> None:
-    """Admits an operator, and a caller who may administer the namespace that the request names."""
     if not caller.has(Privilege.OPERATE):
         caller.require_namespace_admin(request.name)
 

@@ -48,7 +48,6 @@ METHODS: Final[tuple[MethodDescriptor, ...]] = tuple(
     for service in file.services_by_name.values()
     for method in service.methods
 )
-"""The descriptors of all gRPC methods of `AdminService` and `AuthService`."""
 
 CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. It is low because all may resume in the same event-loop

@@ -37,7 +37,6 @@ def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: Lease
 def _fill_lock(
     message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
 ) -> None:
-    """Fills `message` with the caller's lease and the lock's holder."""
     message.lease = result.claim
     if result.holder:
         holder = message.holder
@@ -63,6 +62,4 @@ LEASE_CONVERSIONS: Final[list[tuple[type[Operation], Callable[[Any], Operation],
         _fill_lock,
     ),
 ]
-"""For each lease or lock operation, the arguments of `convert.Converter`: the operation's class, a function that
-decodes its protobuf request, and one that fills its response.
-"""
+"""The arguments of `convert.Converter` for each operation on leases or locks."""

@@ -32,9 +32,7 @@ def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints)
 
 
 def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
-    """Returns one serialised `BatchResponse` result for each of `revisions`. `reply` is the shared reply to several
-    successful puts, whose results differ only in their revision.
-    """
+    """Returns a serialised `BatchResponse` result for each of `revisions`, from the puts' shared `reply`."""
     before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
     behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
     results: list[bytes] = []

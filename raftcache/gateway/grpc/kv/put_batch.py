@@ -276,7 +276,6 @@ class PutBatchToken:
 
 
 def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
-    """Returns `failure` as one serialised result of a `BatchResponse`."""
     message = kv_pb2.BatchResponse()
     fill_detail(message.results.add().error, failure, shard)
     data: bytes = message.SerializeToString()

@@ -76,7 +76,6 @@ class PageScan:
         self._request = request
         self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
         self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
-        """The maximum bytes of the whole response."""
         self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
         """The maximum bytes of the entries on the page."""
         self._namespace = 0

@@ -67,9 +67,7 @@ class WatchService:
 
 
 class WatchStream:
-    """The `StreamHandler` of one `Watch` stream. It creates and cancels the client's watchers, each of which subscribes
-    to the changes of a key range, and sends their events.
-    """
+    """The `StreamHandler` of one `Watch` stream. It creates and cancels watchers, and sends their events."""
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub], call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -84,8 +82,7 @@ class WatchStream:
         self._deferred: deque[Iterator[bytes]] = deque()
         """The responses that wait for a later event-loop iteration, in order. They are encoded on demand."""
         self._finish_when_sent: Callable[[], None] | None = None
-        """The callback that ends the stream once the responses in `_deferred` are sent, or None if no end is pending.
-        """
+        """The callback, if any, that ends the stream once the responses in `_deferred` are sent."""
         self._full = False
         """Whether the stream is paused. It pauses at `UNSENT_BYTES_MAX` unsent bytes, and resumes at half of that."""
         self._half_closed = False

@@ -22,25 +22,19 @@ checked after each. The chunks of one event-loop iteration still share a log ent
 
 
 class CallQueue:
-    """The unary calls that a gRPC server has received and not yet passed to their services. `GrpcCall.admit`
-    bounds their number and bytes.
-    """
+    """The unary calls that wait to be passed to their services. `GrpcCall.admit` bounds their number and bytes."""
 
     def __init__(
         self, handlers: Handlers, clients: ClientLimiter, sink: CallSink, schedule: Callable[[], None]
     ) -> None:
-        """The queue calls `schedule` when calls have finished waiting for a password check. `schedule` must arrange for
-        `dispatch` to run.
-        """
+        """`schedule` must arrange for `dispatch` to run. It is called when a password check has ended."""
         self._handlers = handlers
         self._gate = SignInGate(handlers)
         self._schedule = schedule
         self._clients = clients
         self._sink = sink
         self._submits = handlers.attach(sink)
-        """Maps `id(service)` to the function that accepts the service's calls. The ids stay valid, because `Handlers`
-        keeps the services alive.
-        """
+        """The submit function of each `id(service)`. The ids stay valid, because `Handlers` keeps the services."""
         self._calls: dict[int, list[GrpcCall]] = {service: [] for service in self._submits}
         self._parked: dict[tuple[int, Login], list[GrpcCall]] = {}
         """The calls that wait for a password check, by service and login. They were accepted just before access control

@@ -117,9 +117,7 @@ class GrpcioServer:
         self._gate = SignInGate(handlers)
         self._logins = LoginCache(handlers.authorizer, clients.limits.connections_max)
         self._anonymous_streams = 0
-        """The number of open streams whose clients were not signed in. These are all gRPC health checks (`Watch`), and
-        do not count as calls in flight.
-        """
+        """The number of health `Watch` streams that have not signed in. They do not count as calls in flight."""
         self._queue = CallQueue(handlers, clients, self, self._schedule)
         self._scheduled = False
         """Whether `_flush` will run in the next event-loop iteration."""
@@ -202,7 +200,6 @@ class GrpcioServer:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
-        """Returns grpcio's handler for every method, by its full name."""
         handlers: dict[str, _MethodHandler] = {}
         unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
         for method, handle_call in {**unary, **self._handlers.awaited}.items():
@@ -483,7 +480,6 @@ def _certificate_names(context: _Context, tls: ClientPortTls | None) -> tuple[st
 
 
 def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
-    """Converts the time that a call has left into its deadline."""
     # grpcio's stubs do not say so, but a call without a deadline has None left.
     return NO_DEADLINE if remaining_s is None else now_ns + int(remaining_s * NS_PER_SECOND)
 

@@ -29,9 +29,7 @@ from raftcache.gateway.listener import ClientLimiter, UserShares
 from raftcache.net.http2.grpc_wire import ErrorStatus as ErrorStatus  # part of the contract: handlers make them
 
 STREAMS_MAX: Final = 1_000
-"""The maximum number of concurrent calls on one gRPC connection; further ones wait in the client. etcd sets no limit,
-and grpc-java uses 100 to 1,000.
-"""
+"""The most concurrent calls of a connection; others wait in the client. etcd has no limit, grpc-java 100 to 1,000."""
 
 
 def stopping_error() -> Unavailable:
@@ -55,9 +53,7 @@ class GrpcCall:
     idempotency_key: bytes | None = None
     """The metadata `idempotency-key`, unchecked, or None."""
     is_retry: bool = False
-    """Whether the call has an idempotency key, and an earlier attempt may have taken effect. None of its errors is then
-    definite.
-    """
+    """Whether an earlier attempt with its idempotency key may have taken effect, so that no error is definite."""
     is_read: bool = False
     """Whether the service has found that the call changes nothing. The server may then drop a large response for which
     it has no memory, and submit the call again later.

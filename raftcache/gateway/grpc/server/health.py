@@ -11,14 +11,10 @@ from raftcache.net.http2.grpc_wire import INVALID_ARGUMENT, NOT_FOUND
 
 SERVICE: Final = "grpc.health.v1.Health"
 REQUEST_BYTES_MAX: Final = 512
-"""The maximum size of a health request. It is small because the service name in the request is echoed in error
-messages, and kept in memory for each `Watch` stream.
-"""
+"""A health request must be small, because its service name is echoed in errors, and kept for each `Watch`."""
 LIVENESS: Final = "liveness"
 READINESS: Final = "readiness"
-"""The service name under which the health service reports whether the node is ready. Clients may also ask for
-`LIVENESS`, "" or a gRPC service.
-"""
+"""The service name for the node's readiness. Clients may also ask for `LIVENESS`, "" or a gRPC service."""
 _NOT_A_REQUEST: Final = ErrorStatus(INVALID_ARGUMENT, "the message is not a HealthCheckRequest")
 
 _Status = health_pb2.HealthCheckResponse
@@ -39,7 +35,6 @@ class HealthService:
         return {f"/{SERVICE}/Check": self._check, f"/{SERVICE}/List": self._list}
 
     def stream_methods(self) -> dict[str, StreamService]:
-        """Returns the health service's streaming method, `Watch`, by full name."""
         return {f"/{SERVICE}/Watch": self}
 
     def set(self, *, serving: bool, ready: bool) -> None:
@@ -71,7 +66,6 @@ class HealthService:
         return _encode_status(status)
 
     async def _list(self, call: GrpcCall) -> bytes | ErrorStatus:
-        """Returns the statuses of all services."""
         response = health_pb2.HealthListResponse()
         for name, status in self._statuses.items():
             response.statuses[name].status = status
@@ -89,9 +83,7 @@ class HealthService:
 
 
 class _HealthWatch:
-    """The `StreamHandler` of one health `Watch`. It has at most one status in flight, so a slow client skips to the
-    latest.
-    """
+    """One health `Watch` stream. At most one status is in flight, so a slow client skips to the latest."""
 
     def __init__(self, health: HealthService, sink: StreamSink) -> None:
         self._health = health

@@ -446,7 +446,6 @@ class StreamCall(Http2Call):
                 self._handler.cancel()
 
     def _count(self, difference: int) -> None:
-        """Adds `difference` to the user's calls, or to the connection's anonymous streams."""
         if self._signed_in:
             self.user.calls.add(difference)
         else:

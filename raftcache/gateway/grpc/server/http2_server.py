@@ -79,7 +79,6 @@ class Http2GrpcServer:
         self._resumed: list[StreamCall] = []
 
     def _all_routes(self) -> dict[str, MethodRoute]:
-        """Returns the route of every method, by its full name."""
         handlers = self.handlers
         routes = {
             name: MethodRoute(_short_name(name), service=service, calls=self._queue.calls_of(service))

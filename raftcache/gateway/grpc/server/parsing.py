@@ -34,10 +34,7 @@ LazyOperation = kv_pb2.Operation | bytes
 
 
 def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:
-    """Parses `data` with the protobuf parser `from_string`.
-
-    Raises: `InvalidRequest` if it is malformed; `BatchTooLarge` if it has more than `FIELDS_MAX` fields.
-    """
+    """Parses `data`. Raises: `InvalidRequest` if it is malformed; `BatchTooLarge` beyond `FIELDS_MAX` fields."""
     if len(data) > UNCOUNTED_BYTES_MAX:
         _check_fields(from_string(b"").DESCRIPTOR, data)
     try:
@@ -82,10 +79,7 @@ def unknown_enum_error(field: str, number: int) -> InvalidRequest:
 
 
 def _check_fields(descriptor: Any, data: bytes) -> None:
-    """Counts the fields of a serialized message, including nested ones, without parsing it.
-
-    Raises: `BatchTooLarge` if there are more than `FIELDS_MAX`; `InvalidRequest` if the message is malformed.
-    """
+    """Counts a message's fields, also nested ones, without parsing it. Raises: the errors of `parse`."""
     count = 0
     messages: list[tuple[Any, int, int]] = [(descriptor, 0, len(data))]
     while messages:

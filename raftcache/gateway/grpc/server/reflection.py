@@ -32,7 +32,6 @@ class ReflectionService:
         self._servicer = reflection.ReflectionServicer((*services, SERVICES[0]))
 
     def stream_methods(self) -> dict[str, StreamService]:
-        """Returns the reflection service's streaming methods, by full name."""
         return {f"/{service}/ServerReflectionInfo": self for service in SERVICES}
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_ReflectionStream":

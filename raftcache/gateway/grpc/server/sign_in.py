@@ -91,9 +91,7 @@ class RightsSubscription:
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
         """`on_change` is called for each change until `close`. If a password check is due, the call waits for it."""
         self._checking_password = False
-        """Whether the client's password is being checked again. Its rights are unknown meanwhile, so the call of
-        `on_change` is postponed.
-        """
+        """Whether the password is being checked again. The rights are unknown meanwhile, so `on_change` waits."""
         self._authorizer = authorizer
         self._login = login
         self._permissions: Permissions | None = self._usable_permissions()
@@ -117,9 +115,7 @@ class RightsSubscription:
         return self._checking_password
 
     def _on_announced(self) -> None:
-        """Handles the authorizer's notice that rights may have changed. Unless this client's permissions are the same
-        as before, it calls `on_change` once any password check has ended.
-        """
+        """Calls `on_change` after any password check, unless this client's permissions are the same as before."""
         if self._checking_password:
             return
         if self._permissions is None or self._usable_permissions() is not self._permissions:

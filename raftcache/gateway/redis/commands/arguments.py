@@ -130,10 +130,7 @@ def parse_timeout_ms(argument: bytes) -> int:
 
 
 def parse_decimal(value: bytes, error: str = "ERR value is not a valid float") -> Decimal:
-    """Parses a number that Redis reads as a `long double`, such as an operand of INCRBYFLOAT. It may be infinite.
-
-    Raises: `CommandError` with the text `error`.
-    """
+    """Parses what Redis reads as a `long double`, which may be infinite. Raises: `CommandError` with `error`."""
     if len(value) <= _FLOAT_BYTES_MAX:
         if _DECIMAL.fullmatch(value):
             number = _FORTY_DIGITS.create_decimal(value.decode())

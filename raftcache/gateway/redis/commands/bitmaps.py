@@ -83,7 +83,6 @@ def _check_size(bits: int, limits: LimitsSection) -> None:
 
 
 def _getbit(view: SlotView, key: bytes, offset: int) -> object:
-    """Runs GETBIT, which returns the bit at an offset."""
     return _read_bits(StringParts(view, view.look_up(key)), offset, 1)
 
 
@@ -133,9 +132,7 @@ def _pieces(lo: int, hi: int) -> list[tuple[int, int]]:
 
 
 def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> object:
-    """Runs BITPOS, which returns the offset of the first set or clear bit in a range, or -1. If no end of the range is
-    given, the first bit after the value counts as clear.
-    """
+    """Runs BITPOS. If no end of the range is given, the first bit after the value counts as clear."""
     if bit not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
     if options.left() > 3:
@@ -154,9 +151,7 @@ def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> ob
 
 
 def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]) -> object:
-    """Runs BITOP, which stores the AND, OR, XOR or NOT of values in a key, and returns its length. Shorter values are
-    padded with zeros. An empty result deletes the key.
-    """
+    """Runs BITOP. Shorter values are padded with zeros, and an empty result deletes the key."""
     if operation != b"NOT" and operation not in _BINARY_OPERATORS:
         raise CommandError(SYNTAX_ERROR)
     if operation == b"NOT" and len(sources) > 1:
@@ -282,7 +277,6 @@ def _check_bitfield(limits: LimitsSection, key: bytes, fields: list[_Field]) -> 
 
 
 def _bitfield_ro(view: SlotView, key: bytes, fields: list[_Field]) -> object:
-    """Runs BITFIELD_RO, which is BITFIELD with only the subcommand GET."""
     if _written_bits(fields):
         raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
     return _run_fields(view, key, fields)

@@ -83,7 +83,6 @@ def _with_replicas(master: TopologyNode, members: list[TopologyNode]) -> list[To
 
 
 def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
-    """Builds the reply of CLUSTER SLOTS: each slot range, in order, with its master and that master's replicas."""
     rows: dict[int, list[object]] = {}
     for master in members:
         nodes = [[each.host.encode(), each.port, each.id.encode(), {}] for each in _with_replicas(master, members)]
@@ -93,7 +92,6 @@ def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_shards(client: RedisClient, members: list[TopologyNode]) -> object:
-    """Builds the reply of CLUSTER SHARDS: each master with its slot ranges and its replicas."""
     return [
         {
             b"slots": [slot for first, last in master.ranges() for slot in (first, last)],

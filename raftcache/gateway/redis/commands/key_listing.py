@@ -109,7 +109,6 @@ class _Listing:
         return self.matches(view, keys)
 
     def matches(self, view: SlotView, keys: list[bytes]) -> list[bytes]:
-        """Returns those of `keys` that match."""
         found = []
         for key in keys:
             view.meter.count_scan((MATCH_WORK_BYTES + len(key)) * self.pattern.match_cost)
@@ -182,14 +181,11 @@ class _ScanProgress:
 
 
 def run_keys(view: SlotView, glob: bytes) -> object:
-    """Runs KEYS on `view`, and returns the keys that match the pattern."""
     return _Listing(view, "keys", GlobPattern(glob)).existing(view)
 
 
 def run_scan(view: SlotView, start: int, reader: ArgumentReader) -> object:
-    """Runs SCAN on `view`, and returns the next cursor and the keys found. It ignores COUNT, because a script's calls
-    cost far more than in Redis.
-    """
+    """Runs SCAN. It ignores COUNT, because a script's calls cost far more than in Redis."""
     options, scan = parse_scan(start, reader), view.last_scan
     if not isinstance(scan, _ScanProgress) or scan.listing.pattern.glob != options.pattern.glob:
         view.meter.release_read(scan.size if isinstance(scan, _ScanProgress) else 0)

@@ -147,7 +147,6 @@ class PublishCommands:
         self._services = services
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
-        """Returns their definitions for the command table."""
         return [
             RedisCommand(
                 text(kind) + "publish",
@@ -236,12 +235,10 @@ def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[byt
 
 
 def _pubsub_channels(client: RedisClient, glob: bytes | None, kind: bytes) -> object:
-    """Runs PUBSUB CHANNELS or SHARDCHANNELS, which lists the channels that have subscribers."""
     return _query_subscribers(client, kind, b"*" if glob is None else glob, [], list)
 
 
 def _pubsub_numsub(client: RedisClient, names: list[bytes], kind: bytes) -> object:
-    """Runs PUBSUB NUMSUB or SHARDNUMSUB, which gives the number of subscribers of each named channel."""
     return _query_subscribers(
         client, kind, b"", names, lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
     )

@@ -139,9 +139,7 @@ def count_readable_keys(client: RedisClient) -> FanoutRounds:
 
 
 def _check_pattern(argument: bytes, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if an argument of SCAN or KEYS is longer than a pattern may be. The caller need not know
-    which argument is the pattern, because all other valid arguments are shorter than that limit.
-    """
+    """Raises `InvalidRequest` if any argument is longer than a pattern may be. No other valid one is that long."""
     check_pattern(argument)
 
 
@@ -270,7 +268,6 @@ def _remaining_ranges(client: RedisClient, options: ScanOptions) -> list[tuple[i
 
 
 def _keys(client: RedisClient, glob: bytes) -> object:
-    """Runs KEYS, which lists the keys that match a pattern."""
     return fan_out_with_known_slots(client, partial(_keys_rounds, client, GlobPattern(glob)))
 
 
@@ -319,14 +316,12 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def _count_in_slot(client: RedisClient, slot: int) -> object:
-    """Runs CLUSTER COUNTKEYSINSLOT."""
     if not 0 <= slot < SLOT_COUNT:
         raise CommandError("ERR Invalid slot")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, None))
 
 
 def _keys_in_slot(client: RedisClient, slot: int, keys_max: int) -> object:
-    """Runs CLUSTER GETKEYSINSLOT."""
     if not 0 <= slot < SLOT_COUNT or keys_max < 0:
         raise CommandError("ERR Invalid slot or number of keys")
     return fan_out(client, partial(_slot_keys_rounds, client, slot, keys_max))

@@ -93,7 +93,6 @@ class StringParts:
 
 
 def _get(view: SlotView, key: bytes) -> object:
-    """Runs GET. Returns the key's value, or nil if it is absent."""
     item = view.look_up(key)
     if item is None or item.collection is None:
         return None if item is None else item.value
@@ -121,7 +120,6 @@ def _has_value(view: SlotView, key: bytes, expected: bytes) -> bool:
 
 
 def _exists_as_required(view: SlotView, key: bytes, condition: bytes) -> bool:
-    """Returns whether `key` meets the condition NX or XX."""
     return condition == (b"NX" if view.find(key) is None else b"XX")
 
 
@@ -140,7 +138,6 @@ def _setex(view: SlotView, key: bytes, time: int, value: bytes, unit: TimeUnit, 
 
 
 def _getset(view: SlotView, key: bytes, value: bytes) -> object:
-    """Runs GETSET, which sets a key and returns its previous value."""
     previous = view.value(key, counted=True)
     view.put(key, value, DEFAULT_EXPIRY)
     return previous
@@ -192,7 +189,6 @@ def _mset(view: SlotView, pairs: list[bytes]) -> object:
 
 
 def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
-    """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
     if len(pairs) % 2:
         raise wrong_arity("msetnx")
     if any(view.find(key) is not None for key in paced(pairs[::2])):
@@ -202,7 +198,6 @@ def _msetnx(view: SlotView, pairs: list[bytes]) -> object:
 
 
 def _msetex(view: SlotView, reader: ArgumentReader) -> object:
-    """Runs MSETEX, which sets all the keys and returns 1, or sets none and returns 0 if one fails the condition."""
     pairs = _read_counted_pairs(reader)
     wanted = SetOptions(reader, MSETEX_FLAGS)
     expiry = wanted.expiry(view.now_ms)
@@ -232,7 +227,6 @@ def _valid_pairs(reader: ArgumentReader) -> list[bytes]:
 
 
 def _incr(view: SlotView, key: bytes, delta: int) -> object:
-    """Runs INCR, DECR, INCRBY or DECRBY, and returns the new number."""
     value = view.value(key)
     number = delta + (0 if value is None else parse_integer(value))
     if not INTEGER_MIN <= number <= INTEGER_MAX:

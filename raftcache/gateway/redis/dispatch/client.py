@@ -148,9 +148,7 @@ class RedisClient(ClientState):
             self.set_reply_mode(b"ON")
 
     def set_reply_mode(self, mode: bytes) -> None:
-        """Applies CLIENT REPLY `ON`, `OFF` or `SKIP`. The running command must be an exclusive one, and gets a reply
-        only with `ON`.
-        """
+        """Applies CLIENT REPLY. The running command must be exclusive, and gets a reply only with `ON`."""
         assert self._exclusive is not None
         self._exclusive.silent = mode != b"ON"
         if mode == b"SKIP":

@@ -107,7 +107,6 @@ class LocalReads:
         return True
 
     def _keys_of(self, part: SlotRequest) -> list[bytes]:
-        """Returns the keys of the first command of `part`."""
         return part.keys or self._table.find(part.commands[0]).keys(part.commands[0])
 
     def submit(self) -> None:

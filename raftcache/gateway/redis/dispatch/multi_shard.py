@@ -109,9 +109,7 @@ def is_transient(error: RaftCacheError) -> bool:
 
 
 class _RetryTransient:
-    """Retries the transient errors of a Redis command on many shards, because Redis clients do not retry by themselves.
-    It stops when the client disconnects.
-    """
+    """Retries transient errors while the client is connected, because Redis clients do not retry by themselves."""
 
     def __init__(self, client: RedisClient, timeout_ms: int, done: Callable[[object], None]) -> None:
         self._client = client

@@ -21,13 +21,9 @@ from raftcache.ids import Slot
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
 PIECE_OVERHEAD_BYTES: Final = 128
-"""The bytes charged to a client for each command of a multi-slot request. A command that is split by key, such as MGET,
-is charged once per key.
-"""
+"""What a client is charged for each command of a multi-slot request, or for each key of one such as MGET."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
-"""Replies that total at most this many bytes are merged in one step. Larger ones are merged step by step, within the
-time budget of the `Pacer`.
-"""
+"""Replies up to this total are merged in one step, and larger ones within the time budget of the `Pacer`."""
 
 
 class _SlotPart(SlotRequest):
@@ -139,9 +135,7 @@ class MultiSlotRequest:
         self._pieces.append(b"")
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
-        """Stores one slot's replies. They are dropped if the client has disconnected, because no memory limit would
-        cover them.
-        """
+        """Stores one slot's replies, unless the client has disconnected, because no limit would then cover them."""
         (run_at_once if len(replies) <= AT_ONCE_MAX else self._client.env.pacer.start)(self._store(part, replies))
 
     def _store(self, part: _SlotPart, replies: list[bytes]) -> Steps:

@@ -228,7 +228,6 @@ class LeaderCallSender(Sender):
     def build_call(
         self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None
     ) -> LeaderCall:
-        """Returns the leader call for one attempt of `request`."""
         client = request.client
         return LeaderCall(
             request.shard,

@@ -25,9 +25,7 @@ from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.ids import Slot
 
 IN_FLIGHT_MAX: Final = 128
-"""The maximum number of commands, and of slot requests, that one connection has in flight, apart from light ones
-(`LIGHT_BYTES_MAX`).
-"""
+"""The most commands, and slot requests, that a connection has in flight, except light ones (`LIGHT_BYTES_MAX`)."""
 MERGED_BYTES_MAX: Final = 1 << 20
 """The most memory of the commands that are merged into one request."""
 
@@ -85,8 +83,7 @@ class SlotQueues(RequestOwner):
         self._waiting: dict[Slot, deque[SlotRequest]] = defaultdict(deque)
         """For each slot, the requests that wait for an earlier request on that slot to finish, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
-        """The requests that are first in line for their slot, but unsent because `IN_FLIGHT_MAX` others are in flight.
-        """
+        """The requests that are first in their slots, but wait because `IN_FLIGHT_MAX` others are in flight."""
         self._is_backed_up = False
         self._holding = False
         """Whether requests for a pinned database are held back until `release`, so that they can be merged."""

@@ -252,9 +252,7 @@ class Sender:
         raise NotImplementedError
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
-        """Returns whether `error` is the write's final result, which the session caches for retries. If so, no attempt
-        can have taken effect.
-        """
+        """Returns whether the session caches `error` as the write's result, so that no attempt has taken effect."""
         return isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound))
 
     def on_refused(self, request: SlotRequest, error: RaftCacheError) -> bool:

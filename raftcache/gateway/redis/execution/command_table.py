@@ -102,9 +102,7 @@ class RequiredRight(Enum):
 
 @dataclass(slots=True)
 class FastPath:
-    """The fast path of a command: its translation into one operation, such as `Put`, and of the result into the reply.
-    It has the same effect as `RedisCommand.run`, and is used when the command is alone in its request.
-    """
+    """Translates a command that is alone in its request into one operation with the effect of `RedisCommand.run`."""
 
     parser: CommandParser
     build: Callable[..., KeyOperation | None]
@@ -118,9 +116,7 @@ class FastPath:
 
 @dataclass(slots=True)
 class MultiSlotRule:
-    """How a command such as MGET runs over several slots: `per_key_command` runs once for each key, and `merge`
-    combines the encoded replies into one.
-    """
+    """How a command such as MGET spans slots: `per_key_command` runs for each key, and `merge` joins the replies."""
 
     per_key_command: bytes
     merge: Callable[[list[bytes]], bytes]
@@ -298,9 +294,7 @@ class RedisCommand(Generic[AnyClient]):
         return only_writes and (self.multi_slot is None or len(arguments) == 2)
 
     def reads_any_key(self, arguments: list[bytes]) -> bool:
-        """Returns whether the command may read arbitrary keys with these arguments, as in `SORT ... BY pattern`. The
-        user must then be allowed to read all keys.
-        """
+        """Returns whether the command needs the right to read all keys, as `SORT ... BY pattern` does."""
         return self._holds(self._reads_any_key_if, arguments)
 
     def _holds(self, condition: Callable[..., bool] | None, arguments: list[bytes]) -> bool:
@@ -431,7 +425,6 @@ def _run_with_pauses(command: RedisCommand[Any], view: SlotView, arguments: list
 
 
 def _help_command(parent: RedisCommand[Any]) -> RedisCommand[Any]:
-    """Returns the subcommand HELP, which lists the subcommands of `parent`."""
 
     def lines(caller: object) -> object:
         return [
@@ -475,5 +468,4 @@ class CommandCall:
 
 
 def slots_of(calls: list[CommandCall]) -> set[Slot]:
-    """Returns the slots of all keys of the commands."""
     return {call.slot_of(key) for call in calls for key in paced(call.keys[:1] if call.pinned else call.keys)}

@@ -41,9 +41,7 @@ class KeyRights:
         self._all_keys: bool = readable.everything and writable.everything
 
     def forbidden_on_keys(self, command: RedisCommand[Any], arguments: list[bytes], keys: list[bytes]) -> str:
-        """Returns "" if the user may do what `command` with these `arguments` does to `keys`. Otherwise it returns the
-        missing right, as words that complete "user NAME may not ...".
-        """
+        """Returns "" if the user may run `command` on `keys`, or words that complete "user NAME may not ..."."""
         if self._all_keys:
             return ""
         if not self.readable.everything and command.reads_any_key(arguments):
@@ -58,9 +56,7 @@ class KeyRights:
         return ""
 
     def forbidden_on_channel(self, channel: bytes) -> str:
-        """Returns "" if the user may publish to `channel`, or else words that complete "user NAME may not ..." in an
-        error.
-        """
+        """Like `forbidden_on_keys`, for publishing to `channel`."""
         if channel.startswith(KEYSPACE_PREFIX):
             return "publish to the channels of keyspace events, which no user may"
         return "" if self.publishable.contains(channel) else "publish to this channel"

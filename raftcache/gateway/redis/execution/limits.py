@@ -191,7 +191,6 @@ def command_memory(arguments: list[bytes]) -> int:
 
 
 def commands_memory(commands: list[list[bytes]]) -> int:
-    """Returns the sum of `command_memory`."""
     size = 0
     for arguments in commands:
         size += command_memory(arguments)

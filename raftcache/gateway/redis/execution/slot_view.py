@@ -75,9 +75,7 @@ def expiry_in(left_ms: int) -> KeyExpiry:
 
 
 def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """Returns the expiry at the Unix time `time_ms`. If that time has passed or is outside the storable range, the
-    expiry is expressed as a duration from `now_ms`.
-    """
+    """Returns the expiry at a Unix time, or as a duration from `now_ms` if that has passed or cannot be stored."""
     if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
         return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
     return expiry_in(time_ms - now_ms)
@@ -116,8 +114,7 @@ class BatchView:
         self.namespace = calls[0].namespace
         self.lookahead = Lookahead(calls)
         self.peeked: dict[bytes, KeyEntry | None] = {}
-        """A cache of the keys that `SlotView.peek` has read from the shard. A key leaves it at its first regular read.
-        """
+        """The keys that `SlotView.peek` has read from the shard, each until its first regular read."""
         self.stored: dict[bytes, KeyEntry | None] = {}
         """The keys whose stored state a call has looked at; None stands for an absent key. An entry whose
         content was left out has an empty `key`.

@@ -100,7 +100,6 @@ class ArgumentReader:
         return hide_from_collector(self.arguments[self._at - count : self._at], count)
 
     def rest(self) -> list[bytes]:
-        """Takes all remaining arguments."""
         return self.take_many(self.left() - self._reserved)
 
     def finish(self, error: str = SYNTAX_ERROR) -> None:
@@ -109,9 +108,7 @@ class ArgumentReader:
             raise CommandError(error)
 
     def usage_error(self) -> CommandError:
-        """Returns Redis' error for arguments that fit no form of the command. A subcommand gets "unknown subcommand or
-        wrong number of arguments", and any other command a syntax error.
-        """
+        """Returns Redis' error for arguments that fit no form of the command or subcommand."""
         parent, _, subcommand = self.name.upper().partition("|")
         if not subcommand:
             return CommandError(SYNTAX_ERROR)
@@ -193,9 +190,7 @@ def several(count: int, read: Callable[[ArgumentReader], T], *, more: bool = Fal
 
 
 def counted_keys(read: Callable[[ArgumentReader], list[bytes]]) -> Syntax[list[bytes]]:
-    """Declares a count followed by that many keys. `read` consumes the count and the keys, returns the keys, and raises
-    the errors that are specific to the command.
-    """
+    """Declares a count and that many keys. `read` consumes both, returns the keys, and raises the command's errors."""
     return Syntax([_SyntaxPart(read, 2, more=True, counts_keys=True)])
 
 
@@ -208,10 +203,7 @@ def fixed(**parameter: T) -> Syntax[T]:
 
 
 def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
-    """Parses an argument as a signed 64-bit decimal integer, without a plus sign or leading zeros.
-
-    Raises: `CommandError` with the text `error` if it is not one.
-    """
+    """Parses a signed 64-bit integer without a plus sign or leading zeros. Raises: `CommandError` with `error`."""
     if len(argument) <= 20:
         digits = argument[1:] if argument.startswith(b"-") else argument
         if digits.isdigit() and (not digits.startswith(b"0") or argument == b"0"):
@@ -252,9 +244,7 @@ NAME: Final[Syntax[str]] = several(0, lambda reader: reader.name)
 
 
 class CommandParser:
-    """Parses the arguments of one Redis command by its `Syntax`. Each list of arguments must begin with the command's
-    name, and have a length that `arity` allows.
-    """
+    """Parses lists of arguments by a `Syntax`. Each must begin with the command's name, and fit its `arity`."""
 
     def __init__(self, name: str, parts: list[_SyntaxPart]) -> None:
         self._name = name

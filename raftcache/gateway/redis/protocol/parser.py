@@ -239,10 +239,7 @@ def _parse_length(line: bytes, type_byte: int, length_max: int, *, unauthenticat
 
 
 def _parse_inline(line: bytes) -> list[bytes]:
-    """Splits an inline command, as typed into telnet, into its arguments. Quotes and escapes work as in Redis.
-
-    Raises: `CommandError` for unbalanced quotes, or if the line belongs to an HTTP request.
-    """
+    """Splits an inline command as Redis does. Raises: `CommandError` for unbalanced quotes or an HTTP request."""
     if _HTTP.match(line):
         raise _protocol_error(WRONG_PORT)
     line, at = line.strip(), 0

@@ -42,9 +42,7 @@ NULL_ARRAY: Final = object()
 _HEAD_BYTES: Final = 12
 """The bytes that RESP adds around a value of a few megabytes: its type, its length and the line ends."""
 _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
-"""The precomputed headers of short bulk strings, by length. They avoid the slow `%d` format, which mypyc leaves to the
-interpreter while it compiles `%b`.
-"""
+"""The headers of short bulk strings by length. mypyc compiles `%b`, but leaves `%d` to the slow interpreter."""
 
 
 class CommandError(Exception):
@@ -152,7 +150,6 @@ def verbatim(lines: str, protocol: int) -> object:
 
 
 def is_error(reply: bytes) -> bool:
-    """Returns whether an encoded reply is an error."""
     return reply.startswith(b"-")
 
 

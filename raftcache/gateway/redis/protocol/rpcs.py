@@ -13,9 +13,7 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
 
 LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
-"""Runs commands at their slot's leader, for as long as they take. It carries an encoded `LeaderCall`, and returns an
-encoded `LeaderResult`.
-"""
+"""Runs an encoded `LeaderCall` at its slot's leader for as long as it takes, and returns an encoded `LeaderResult`."""
 
 CommandsPiece = tuple[bool, list[list[bytes]], bool]
 """`(whether its first command continues the last one of the piece before, commands, whether it is the last piece)`."""

@@ -48,9 +48,7 @@ class MasterChooser:
         return sorted({each.sentinel_address for each in self._reports.values()} - {"", self._sentinel_address})
 
     def confirm(self, client_host: str, done: Callable[[], None]) -> None:
-        """Polls the master for a client that asks for it, and calls `done` when `master` is current. So no client is
-        sent to a node that has just died or begun to stop.
-        """
+        """Polls the master and then calls `done`, so that no client is sent to a node that is dead or stopping."""
         asked = self.master
 
         def on_reports(reports: dict[NodeId, SentinelReport | RaftCacheError]) -> None:

@@ -53,8 +53,7 @@ class ClientAccess:
         self.signed_in = False
         """Whether the client's credentials are valid, or none are needed."""
         self.usable = False
-        """Whether the client can be served: it is signed in, and this node's users and roles are confirmed as current.
-        """
+        """Whether the client is signed in, and this node's users and roles are confirmed as current."""
         self.revoked = False
         """Whether credentials with which the client had signed in have become invalid. Its connection must end."""
         self.checking = False
@@ -220,10 +219,7 @@ class ClientAccess:
             self._adopt(permissions)
 
     def require(self, call: CommandCall, namespace: str) -> None:
-        """Requires the rights that `call` needs in the database that is stored in `namespace`.
-
-        Raises: `PermissionDenied`, with Redis' error text followed by the user and the missing right.
-        """
+        """Raises `PermissionDenied`, as `deny` words it, unless the user may run `call` in `namespace`."""
         command = call.command
         needs = command.needs
         if self._unchecked:
@@ -379,9 +375,7 @@ class ClientAccess:
     # --- The audit log ------------------------------------------------------------------------------------------------
 
     def deny(self, method: str, redis_words: str, forbidden: str) -> PermissionDenied:
-        """Audits the refusal of the command `method`, and returns the error for the client. Its text is "{redis_words}:
-        user NAME may not {forbidden}", where `redis_words` is Redis' own error text.
-        """
+        """Audits the refusal of `method`, and returns the error "{redis_words}: user NAME may not {forbidden}"."""
         error = self._authorizer.deny(self._connection.login, method, forbidden)
         return PermissionDenied(f"{redis_words}: {error.message}")
 

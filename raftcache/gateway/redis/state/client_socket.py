@@ -19,7 +19,6 @@ class ClientSocket(asyncio.Protocol):
         self.local_address = ""
         """The address that the client has connected to."""
         self.login = Login(self.address)
-        """The credentials that the client has given."""
         self.descriptor = -1
         self.opened_ns: int = now_ns
         self.active_ns = now_ns
@@ -39,9 +38,7 @@ class ClientSocket(asyncio.Protocol):
         limits no longer cover this connection.
         """
         self._transport: Any = None
-        """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
-        are not subclasses of asyncio's.
-        """
+        """The transport of an open socket, or None. It is `Any`, because uvloop's do not subclass asyncio's."""
 
     def is_open(self) -> bool:
         """Returns whether the socket is open, so that replies can still reach the client."""

@@ -64,9 +64,7 @@ class PendingReply:
             self.calls.add(change)
 
     def is_sent(self, reply: bytes) -> bool:
-        """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY does not suppress the confirmations of
-        SUBSCRIBE and its relatives, which are pushed messages.
-        """
+        """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY suppresses no pushed confirmation."""
         return not self.silent or (self.method.endswith("subscribe") and not is_error(reply))
 
 

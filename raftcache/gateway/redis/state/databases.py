@@ -32,27 +32,21 @@ EVICTIONS: Final[dict[str, Eviction]] = {
     "allkeys-random": Eviction.S3FIFO,
     "noeviction": Eviction.NONE,
 }
-"""The eviction policy that stands in for each `maxmemory-policy` of Redis. The same keys are candidates for eviction,
-but the order may differ.
-"""
+"""The policy for each `maxmemory-policy` of Redis. It evicts among the same keys, but perhaps in another order."""
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
     Eviction.S3FIFO: "allkeys-lfu",
     Eviction.TTL: "volatile-ttl",
 }
-"""The `maxmemory-policy` that is reported to Redis clients for each eviction policy. Tools accept only Redis' own
-names, so S3-FIFO is reported as the closest of them, `allkeys-lfu`.
-"""
+"""The closest `maxmemory-policy` for each eviction policy, because tools accept only Redis' own names."""
 
 
 def namespace_of_database(database: int) -> str:
-    """Returns the name of the namespace that stores `database`."""
     return f"redis-{database}"
 
 
 DATABASE_NAMESPACES: Final[list[str]] = [namespace_of_database(number) for number in range(DATABASES)]
-"""The names of the namespaces of all Redis databases, by database number."""
 
 
 class Databases:
@@ -78,7 +72,6 @@ class Databases:
             return None
 
     def number_of(self, name: str) -> int | None:
-        """Returns the number of the namespace that `find` returns."""
         namespace = self.find(name)
         return None if namespace is None else namespace.number
 

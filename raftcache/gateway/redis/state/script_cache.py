@@ -13,9 +13,7 @@ SCRIPT_OVERHEAD_BYTES: Final = 400
 
 
 class ScriptCache:
-    """The sources of Lua scripts by the id of their user and their SHA-1. When the cache is full, the user that holds
-    the most bytes loses its least recently used scripts.
-    """
+    """Lua sources by user id and SHA-1. When it is full, the user with the most bytes loses scripts in LRU order."""
 
     def __init__(self) -> None:
         self._sources: dict[int, OrderedDict[bytes, bytes]] = {}
@@ -56,7 +54,6 @@ class ScriptCache:
                 self.flush(largest)
 
     def flush(self, user: int) -> None:
-        """Removes all scripts of the user."""
         self._sources.pop(user, None)
         self._names.pop(user, None)
         self._bytes -= self._bytes_by_user.pop(user, 0)

@@ -7,8 +7,7 @@ from raftcache.shard.activity import ActivityCounters
 from raftcache.statemachine.operations import Delete, Get, GetResult, KeyOperation, Put, Result, WriteResult
 
 ERROR_PREFIXES_MAX: Final = 128
-"""The maximum number of distinct error codes that are counted, because scripts can invent codes. Further ones count
-only in the total. Redis 7.4 has the same limit."""
+"""Scripts can invent error codes, so those beyond this number count only in the total, as in Redis 7.4."""
 PREFIX_BYTES_MAX: Final = 32
 
 

@@ -38,9 +38,7 @@ nothing, because this node may have stalled.
 SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
 """After this node's slots change, other nodes may still give clients the old slot map for this long."""
 SCAN_CURSORS_MAX: Final = 16_384
-"""The most SCAN cursors of cluster clients that a node remembers, at about 500 bytes each. A running scan holds two:
-its current cursor and the previous one.
-"""
+"""The most cursors that a node remembers, at about 500 bytes each. A scan holds its current and its previous one."""
 
 
 @dataclass(slots=True)
@@ -71,9 +69,7 @@ class ScanCursors:
         """The newest cursor. The counter starts at the current time, so that a restarted node reuses no old cursor."""
 
     def add(self, user: int, position: ScanPosition) -> int:
-        """Returns a new cursor for `position`. If the table is full, it drops the oldest cursor of the user with the
-        most cursors.
-        """
+        """Returns a new cursor. A full table drops the oldest one of the user who has the most."""
         if len(self._positions) >= SCAN_CURSORS_MAX:
             self._forget(self._by_user.oldest_of_largest_group())
         self._last += 1
@@ -82,9 +78,7 @@ class ScanCursors:
         return self._last
 
     def use(self, user: int, cursor: int) -> ScanPosition | None:
-        """Returns the position of the user's `cursor`, or None if it is unknown. The scan's previous cursor is
-        forgotten.
-        """
+        """Returns the position of the user's `cursor`, or None, and forgets the scan's previous cursor."""
         found = self._positions.get((user, cursor))
         if found is not None:
             self._forget((user, found.previous))
@@ -96,9 +90,7 @@ class ScanCursors:
 
 
 class TopologyNode:
-    """A node as CLUSTER NODES lists it: a master with slots, or a replica of one master. Only nodes with a cluster port
-    are listed.
-    """
+    """A node with a cluster port, as CLUSTER NODES lists it: a master with slots, or a replica of one master."""
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
@@ -108,8 +100,7 @@ class TopologyNode:
         self.shards: list[ShardRoute] = []
         """The shards for which this node is listed as the master."""
         self.master: TopologyNode | None = None
-        """The master under which this node is listed as a replica. Only a node without shards of its own has a master.
-        """
+        """The master under which this node is listed as a replica, if it has no shards of its own."""
 
     def ranges(self) -> list[tuple[int, int]]:
         """Returns the node's slot ranges in order, as Redis lists them: `(first, last)` with both ends included."""
@@ -128,15 +119,13 @@ class RedisTopology:
         self.members: dict[NodeId, TopologyNode] = {}
         """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
-        """The leader of each shard, as the target of MOVED. It lists only leaders on other nodes with a cluster port.
-        """
+        """The targets of MOVED: the shards' leaders on other nodes that have a cluster port."""
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
         self.own_slots = 0
         """The slots for which this node is listed as the master, as a bit mask."""
         self.settled_ns = 0
-        """The monotonic time by which every node will know of the last change to `own_slots`, or 0 if there was none.
-        """
+        """The monotonic time by which all nodes will know of the last change to `own_slots`, or 0 if none."""
         self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
@@ -146,8 +135,7 @@ class RedisTopology:
         self._checksum: int | None = None
         """A checksum of which master has which slots, or None before the first poll."""
         self._is_agreed = False
-        """Whether all other nodes reported the same map of slots to masters (`_checksum`) as this one in the last poll.
-        """
+        """Whether all other nodes reported this node's `_checksum` of the slot map in the last poll."""
         self._minority_since_ns: int | None = None
         """Since when every poll has been partial, or None if the last one was not. In a partial poll, at most half of
         the nodes respond, and they do not include the leader of every shard.
@@ -165,9 +153,7 @@ class RedisTopology:
         self._poll_periodically()
 
     def is_down(self) -> bool:
-        """Returns whether polls have reached no majority of the nodes for `DOWN_AFTER_MS`. Clients then get
-        CLUSTERDOWN.
-        """
+        """Returns whether clients get CLUSTERDOWN, because no poll has reached a majority for `DOWN_AFTER_MS`."""
         since_ns = self._minority_since_ns
         return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 

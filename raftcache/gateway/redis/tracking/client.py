@@ -200,9 +200,7 @@ class TrackingClient:
             self._send(_Invalidation(is_null=True), self.client)
 
     def _send(self, message: _Invalidation, receiver: ClientState) -> None:
-        """Sends `message` to `receiver`. As in Redis, a RESP2 client gets it only if it is a subscriber and the target
-        of REDIRECT.
-        """
+        """Sends `message`. As in Redis, a RESP2 client gets it only as a subscriber and the target of REDIRECT."""
         is_named = not message.is_null and all(receiver.access.may_receive(*key) for key in message.keys)
         keys = [key for _, key in message.keys] if is_named else None
         if receiver.protocol == 3:
@@ -236,9 +234,7 @@ def may_redirect(client: ClientState, *, receiver: ClientState) -> bool:
 
 
 def _push(receiver: ClientState, parts: list[object]) -> None:
-    """Pushes a message to `receiver`, or disconnects it if too many bytes are still unsent. That is safe, because a
-    client clears its cache when it is disconnected.
-    """
+    """Pushes a message, or disconnects a `receiver` that is too far behind, which then clears its cache."""
     connection = receiver.connection
     if connection.buffered_bytes() > BACKLOG_BYTES_MAX:
         reason = f"a receiver of invalidations is more than {BACKLOG_BYTES_MAX} bytes behind"

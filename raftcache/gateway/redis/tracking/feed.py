@@ -47,9 +47,7 @@ class BarrierState(IntEnum):
 
 
 class DatabaseFeed:
-    """Reports the changes of all keys of one Redis database, and every gap, which is a period in which changes may
-    be missed. It implements `WatchSink`.
-    """
+    """The `WatchSink` that reports a database's changes, and each *gap*: a period in which some may be missed."""
 
     def __init__(
         self,

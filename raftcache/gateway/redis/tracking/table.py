@@ -40,9 +40,7 @@ class _TrackedKey:
 
 @dataclass(slots=True)
 class _UserKeys:
-    """The keys that one user's clients have read, in LRU order, oldest first. Each key maps to the numbers of the
-    clients that read it.
-    """
+    """The keys that one user's clients have read, least recent first, each with the numbers of its readers."""
 
     readers: OrderedDict[DatabaseKey, set[int]]
     held_bytes: int = 0
@@ -155,7 +153,6 @@ class TrackingTable:
                     yield key
 
     def _clear_expiry(self, key: DatabaseKey, entry: _TrackedKey) -> None:
-        """Forgets when the key of `entry` expires."""
         if entry.expiry_period:
             del self._expiring[entry.expiry_period][key]
             if not self._expiring[entry.expiry_period]:

@@ -38,13 +38,9 @@ from raftcache.shard.request import Reply
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
-"""How often the tracker reopens the broken change feeds of databases, and invalidates expired keys. It equals one Raft
-tick.
-"""
+"""Broken feeds are reopened, and expired keys invalidated, once in a Raft tick."""
 START_POLL_SECONDS: Final = 0.005
-"""How often a waiting command checks whether the change feeds of the databases have started. A feed starts in about one
-round trip.
-"""
+"""How often a waiting command checks whether the feeds have started, which takes about one round trip."""
 BARRIER_POLL_SECONDS: Final = tuple(0.0005 * 2**doublings for doublings in range(10))
 """The pauses between the checks whether the feeds have caught up for a blocking command, half a second in all."""
 LONG_KEY_BYTES: Final = 4 << 10
@@ -81,9 +77,7 @@ class Tracker:
         self._checking = False
         """Whether the timer for `_check` is running."""
         self._early_invalidations = 0
-        """The number of invalidations sent in this event-loop iteration without waiting for a feed to report the write.
-        It is at most `EARLY_INVALIDATIONS_MAX`.
-        """
+        """How many of `EARLY_INVALIDATIONS_MAX` this event-loop iteration has used."""
 
     def prefix_count(self) -> int:
         """Returns the total number of prefixes that the clients with the option BCAST have registered."""
@@ -116,7 +110,6 @@ class Tracker:
             done("OK")
 
     def disable(self, tracking: TrackingClient) -> None:
-        """Switches tracking off for a client."""
         del self.clients[tracking.client], self._readers[tracking.reader]
         self._broadcasts.pop(tracking, None)
         for feed in self._feeds.values():
@@ -319,9 +312,7 @@ class Tracker:
             self._readers[reader].invalidate(key)
 
     def _on_gap(self, namespace: str, readers: list[TrackingClient]) -> Steps:
-        """Handles a gap in the feed of `namespace`, which may have missed changes. It tells the `readers` and the BCAST
-        clients to drop all cached keys, if they have the right to read in that namespace.
-        """
+        """Tells the `readers` and the BCAST clients that may read in `namespace` to drop all cached keys."""
         for tracking in [*readers, *self._broadcasts]:
             if tracking.reader and tracking.readable_in(namespace).ranges:
                 self._invalidate_all(tracking)

@@ -53,9 +53,7 @@ class AdminCaller:
 
     @property
     def sign_in_method(self) -> str:
-        """How the client has signed in: `password`, `token`, `certificate` or `node secret`. It is "" while access
-        control is off.
-        """
+        """One of `password`, `token`, `certificate` and `node secret`, or "" while access control is off."""
         if not self.authorizer.enabled:
             return ""
         if self.permissions().user_id == NODE_ADMIN:

@@ -10,9 +10,7 @@ from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 
 
 class RoleAdmin:
-    """Serves the admin calls behind `raftcache auth role`. They raise the errors of `AuthTable` and of
-    `AuthTableUpdater.update`.
-    """
+    """Serves `raftcache auth role`. The calls raise the errors of `AuthTable` and `AuthTableUpdater.update`."""
 
     def __init__(self, updater: AuthTableUpdater) -> None:
         self._updater = updater
@@ -38,10 +36,7 @@ class RoleAdmin:
         )
 
     async def change(self, caller: AdminCaller, name: str, *, grant: Role, revoke: Role) -> AuthChange:
-        """Takes the rights `revoke` from a role, and gives it the rights `grant`.
-
-        Raises: `PreconditionFailed` if a wider grant of the role would still include a revoked right.
-        """
+        """Revokes and grants rights. Raises: `PreconditionFailed` if a wider grant still includes a revoked one."""
         grant.check()
         revoke.check(existing=revoke)
 

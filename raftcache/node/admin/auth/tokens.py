@@ -24,9 +24,7 @@ _TOKEN: Final = re.compile(TOKEN_PREFIX + rb"[0-9a-f]{12}_[0-9a-f]{64}")
 
 
 class TokenAdmin:
-    """Serves the admin calls behind `raftcache auth token`. They raise the errors of `AuthTable` and of
-    `AuthTableUpdater.update`.
-    """
+    """Serves `raftcache auth token`. The calls raise the errors of `AuthTable` and `AuthTableUpdater.update`."""
 
     def __init__(self, updater: AuthTableUpdater, clock: Clock) -> None:
         self._updater = updater

@@ -30,9 +30,7 @@ class PasswordAction(Enum):
 
 
 class UserAdmin:
-    """Serves the admin calls behind `raftcache auth user`. They raise the errors of `AuthTable` and of
-    `AuthTableUpdater.update`.
-    """
+    """Serves `raftcache auth user`. The calls raise the errors of `AuthTable` and `AuthTableUpdater.update`."""
 
     def __init__(self, updater: AuthTableUpdater) -> None:
         self._updater = updater

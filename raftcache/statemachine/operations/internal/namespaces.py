@@ -19,10 +19,7 @@ from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, QuotaAllocati
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
-    """A command that replaces the shard's list of namespaces, and the shard's share of each namespace's quota.
-
-    Result: an `InternalResult`, which fails if the command is out of date.
-    """
+    """Replaces the shard's namespaces and quota shares. Its `InternalResult` fails if the command is out of date."""
 
     allocation: QuotaAllocation
 

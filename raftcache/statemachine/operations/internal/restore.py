@@ -45,9 +45,7 @@ class SavedKey:
     """The wall-clock time at which the key expires, in milliseconds since 1970, or 0 if it has no TTL."""
     sliding_ms: int = 0
     is_root: bool = False
-    """Whether `value` is the root of a collection, whose pages are restored as keys of their own. Its `FieldTimes`
-    are for the wall-clock time.
-    """
+    """Whether `value` is a collection's root, with `FieldTimes` by the wall clock. Its pages are separate keys."""
 
     def has_expired(self, time_of_day_ms: int) -> bool:
         """Returns whether the key has expired by this wall-clock time, in milliseconds since 1970."""

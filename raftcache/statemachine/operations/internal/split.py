@@ -82,8 +82,7 @@ class ImportRecords(SplitOperation):
     number: int
     """The position of this command among those for the child, counted from 1."""
     revision: Revision
-    """The parent's revision when the records were read. The child adopts it, as no record may be newer than its shard.
-    """
+    """The parent's revision at the read. The child adopts it, because no record may be newer than its shard."""
     record_keys: list[bytes]
     records: list[bytes]
     """The record of each key, byte for byte as the parent stores it. An empty one means that the key is absent."""

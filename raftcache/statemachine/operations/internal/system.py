@@ -39,10 +39,7 @@ class _SessionOperation(SystemOperation):
 
 @dataclass(slots=True)
 class OpenSession(_SessionOperation):
-    """An operation that opens a client session in this shard, which only the user `requester` can use.
-
-    Result: a `SessionResult` with its id, which is never 0.
-    """
+    """Opens a session that only `requester` can use. Its `SessionResult` has the id, which is never 0."""
 
     requester: Requester = ANONYMOUS
 

@@ -19,10 +19,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Append(TimedWrite):
-    """An operation that appends `value` to a key's value. An absent key is created with the given TTL.
-
-    Result: an `AppendResult`.
-    """
+    """Appends `value` to a key's value. An absent key is created with the given TTL."""
 
     key: bytes
     value: bytes

@@ -19,10 +19,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class CompareAndSwap(TimedWrite):
-    """An operation that writes `value` only if the key's current value equals `expected`, where None means absent.
-
-    Result: a `WriteResult`.
-    """
+    """Writes `value` only if the key's current value equals `expected`, where None means absent."""
 
     key: bytes
     expected: bytes | None

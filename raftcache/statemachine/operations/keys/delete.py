@@ -20,12 +20,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Delete(ConditionalWrite):
-    """An operation that deletes one key if all `conditions` hold.
-
-    Deleting an absent key succeeds, and takes no revision.
-
-    Result: a `WriteResult`.
-    """
+    """Deletes one key if all `conditions` hold. For an absent key it succeeds, and takes no revision."""
 
     key: bytes
     conditions: Conditions = ()

@@ -23,9 +23,7 @@ class Get(KeyOperation):
     A replica that may be staler passes the read to the leader.
     """
     any_type: Local[bool] = False
-    """Whether a key that holds a collection gives a result instead of a `Failure`. This field is not sent to other
-    nodes, so it affects only a local read.
-    """
+    """Whether a collection gives a result instead of a `Failure`. It affects only a local read."""
 
     @staticmethod
     def writes() -> bool:

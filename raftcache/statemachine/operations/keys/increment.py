@@ -38,7 +38,6 @@ class Increment(TimedWrite):
     maximum: I64 = INTEGER_MAX
 
     def has_conditions(self) -> bool:
-        """Returns whether the increment has a minimum or a maximum."""
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
@@ -73,12 +72,7 @@ class Increment(TimedWrite):
 
 
 def number_of(entry: KeyEntry) -> int:
-    """Parses the entry's value as a signed 64-bit decimal number.
-
-    Only the form that `Increment` writes is accepted: no plus sign, leading zero or space.
-
-    Raises: `InvalidRequest`.
-    """
+    """Parses a signed 64-bit value without plus sign, leading zero or space. Raises: `InvalidRequest`."""
     value = entry.value
     if len(value) <= INTEGER_DIGITS_MAX:
         try:

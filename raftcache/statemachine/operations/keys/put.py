@@ -33,10 +33,7 @@ PUT_OVERHEAD_BYTES: Final = 128
 
 @dataclass(slots=True)
 class Put(ConditionalWrite):
-    """An operation that writes one key if all `conditions` on that key hold.
-
-    Result: a `WriteResult`, which includes the replaced entry if `return_previous` is set.
-    """
+    """Writes one key if all `conditions` on it hold. With `return_previous`, the result has the replaced entry."""
 
     key: bytes
     value: bytes
@@ -95,14 +92,10 @@ class Put(ConditionalWrite):
 
 @dataclass(slots=True)
 class PutMany(Operation):
-    """Unconditional puts of many keys of one shard, as one request, one command and one result.
-
-    They are applied in order, each at its own revision, as if sent alone. Result: a `PutManyResult`.
-    """
+    """Unconditional puts of one shard, applied in order and each at its own revision, with one `PutManyResult`."""
 
     keys: list[bytes]
     values: list[bytes]
-    """The value of each key in `keys`, in the same order."""
     ttl_ms: int = 0
     """The fixed TTL of every key, or 0 for the namespace's default."""
     namespace: U32 = DEFAULT_NAMESPACE

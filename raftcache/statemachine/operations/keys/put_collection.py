@@ -22,9 +22,7 @@ _FREED_PAGE_BYTES: Final = 9
 
 @dataclass(slots=True)
 class PutCollection(KeyOperation):
-    """An operation that stores the root of a new version of a collection under `key`. It must be inside the
-    `OptimisticCommit` that changes the collection's pages. Result: a `WriteResult`.
-    """
+    """Stores a collection's new root under `key`. It must be inside the `OptimisticCommit` that changes its pages."""
 
     key: bytes
     root: bytes

@@ -21,7 +21,5 @@ class TimedWrite(KeyOperation):
         return KeyOperation.check_key(self, limits, internal=internal)
 
     def lifetime_if_new(self, state: WriteSet, entry: KeyEntry | None) -> Lifetime:
-        """Returns the key's lifetime after this write. A new key (`entry` is None) gets the write's TTL, and an
-        existing key keeps its own.
-        """
+        """Returns the write's lifetime for a new key, whose `entry` is None. An existing key keeps its own."""
         return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

@@ -53,12 +53,7 @@ class Touch(TimedWrite):
 
 @dataclass(slots=True)
 class TimeToLive(KeyOperation):
-    """An operation that reads a key's TTL and metadata without its value.
-
-    Unlike `Get`, it does not renew a sliding TTL.
-
-    Result: a `GetResult`.
-    """
+    """Reads a key's TTL and metadata without its value. Unlike `Get`, it does not renew a sliding TTL."""
 
     key: bytes
     namespace: U32 = DEFAULT_NAMESPACE

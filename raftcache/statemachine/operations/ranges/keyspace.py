@@ -29,14 +29,9 @@ from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 4 << 20
-"""The most bytes of values that one page of `ListKeys` reads and verifies.
-
-Reading this many bytes, or `PAGE_KEYS_MAX` keys, takes a few milliseconds.
-"""
+"""The bytes of values that one page reads and verifies. They take a few milliseconds, as `PAGE_KEYS_MAX` keys do."""
 PAGE_KEY_BYTES_MAX: Final = 128 << 10
-"""A page of listed keys ends once its keys total this many bytes. The limit exists because the caller matches all keys
-of a page against a pattern in one step.
-"""
+"""A page ends at this many bytes of keys, because the caller matches them all against a pattern in one step."""
 
 
 class KeyspaceRead(Operation):
@@ -79,10 +74,7 @@ class CountKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class ListKeys(KeyspaceRead):
-    """A read for Redis' SCAN, which lists about `limit` keys whose cursors (slot and key hash) are in `[lo, hi)`.
-
-    A page never ends between keys with the same cursor. Result: a `ListKeysResult`.
-    """
+    """Lists about `limit` keys with cursors in `[lo, hi)`, for SCAN. Keys with one cursor stay on one page."""
 
     lo: int
     hi: int
@@ -92,9 +84,7 @@ class ListKeys(KeyspaceRead):
     """If set, keys of other types are left out, although they count toward `limit`."""
 
     def read(self, table: KeyTable) -> ListKeysResult:
-        """Returns one page of keys. While the `SlotIndex` is incomplete, each call extends it and returns an empty
-        page.
-        """
+        """While the `SlotIndex` is incomplete, each call extends it and returns an empty page."""
         order = table.slot_indexes.get(self.namespace)
         if order is None:
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
@@ -163,11 +153,7 @@ def _needs_record(key: bytes, expired: set[bytes] | None) -> bool:
 
 @dataclass(slots=True)
 class PickKey(KeyspaceRead):
-    """A read that picks a random stored key of a namespace in the range `[lo, hi)`, using the 64 random bits in
-    `draw`. A `hi` of None means no upper bound.
-
-    Result: a `PickKeyResult`.
-    """
+    """Picks a stored key in `[lo, hi)` by the 64 random bits in `draw`. A `hi` of None means no upper bound."""
 
     draw: int
     namespace: U32 = DEFAULT_NAMESPACE

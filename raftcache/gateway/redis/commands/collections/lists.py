@@ -135,14 +135,12 @@ def _position_of(index: bytes, length: int) -> int:
 
 
 def _lindex(view: SlotView, key: bytes, index: bytes) -> object:
-    """Runs LINDEX. Returns the element at an index, or nil if there is none."""
     elements = _list_to_read(view, key)
     position = _position_of(index, elements.length()) if elements.length() else -1
     return None if position < 0 else elements.get(position)
 
 
 def _lset(view: SlotView, key: bytes, index: bytes, element: bytes) -> object:
-    """Runs LSET, which replaces the element at an index."""
     elements = _list_to_write(view, key)
     if not elements.length():
         raise CommandError("ERR no such key")
@@ -179,9 +177,7 @@ def _ltrim(view: SlotView, key: bytes, start: int, stop: int) -> object:
 
 
 def _lrem(view: SlotView, key: bytes, count: int, element: bytes) -> object:
-    """Runs LREM, which removes the first `count` elements equal to a given one, the last ones if `count` is negative,
-    or all if it is 0. Returns how many it has removed.
-    """
+    """Runs LREM, which removes the first `count` matches, the last ones if that is negative, or all if it is 0."""
     elements = _list_to_write(view, key)
     before = elements.length()
     elements.remove_equal(element, abs(count) or before, left=count >= 0)
@@ -203,9 +199,7 @@ def _linsert(view: SlotView, key: bytes, after: bool, pivot: bytes, element: byt
 
 
 def _lpos(view: SlotView, key: bytes, element: bytes, options: ArgumentReader) -> object:
-    """Runs LPOS. Returns the index of the first element equal to a given one, or nil; with COUNT, an array of indexes.
-    RANK says with which match to begin and from which end, and MAXLEN how many elements to compare.
-    """
+    """Runs LPOS. RANK says with which match to begin and from which end, and MAXLEN how many elements to compare."""
     rank, count, compared_max = _parse_lpos(options)
     elements, reply = _list_to_read(view, key), ReplyBuilder(view)
     length, skipped, distance = elements.length(), abs(rank) - 1, 0

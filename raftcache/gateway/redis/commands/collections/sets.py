@@ -97,7 +97,6 @@ def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> object:
 
 
 def _srem(view: SlotView, key: bytes, names: list[bytes]) -> object:
-    """Runs SREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, _set_to_write(view, key), b"srem")
 
 
@@ -153,7 +152,6 @@ def _smismember(view: SlotView, key: bytes, names: list[bytes]) -> object:
 
 
 def _smembers(view: SlotView, key: bytes) -> object:
-    """Runs SMEMBERS. Returns all members."""
     return _reply_with(view, _members_in(_set_to_read(view, key).chunks()))
 
 
@@ -195,9 +193,7 @@ def _smove(view: SlotView, key: bytes, destination: bytes, member: bytes) -> obj
 
 
 def _sets_to_read(view: SlotView, keys: list[bytes]) -> list[FieldMap]:
-    """Returns the sets stored at `keys`, in order, and skips duplicate keys. One duplicate of the first key is kept,
-    because `SDIFF a a` differs from `SDIFF a`.
-    """
+    """Returns the sets at `keys`, each once. The first may come twice, because `SDIFF a a` is not `SDIFF a`."""
     sets = [_set_to_read(view, keys[0])]
     seen: set[bytes] = set()
     for key in paced(keys[1:]):

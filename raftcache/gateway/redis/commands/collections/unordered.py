@@ -33,9 +33,7 @@ _ADDED_AT_ONCE: Final = 8
 """How many elements are looked up before they are added to a reply, which only then counts their memory."""
 
 SORTED_INTEGERS_MAX: Final = 512
-"""A set of up to this many integers is returned sorted, and in a single SSCAN reply. It is Redis'
-`set-max-intset-entries`.
-"""
+"""A set of up to this many integers is returned sorted, and in one SSCAN (Redis' `set-max-intset-entries`)."""
 
 ORDERED_BYTES_MAX: Final = 128 << 10
 """ZSCAN returns a sorted set whole and in order only up to this size, as quotas count it. A small one always fits."""
@@ -218,7 +216,6 @@ def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chun
 
 
 def _unexpired_ranks(view: SlotView, fields: FieldMap, ranks: Iterator[int]) -> Iterator[int]:
-    """Yields those of `ranks` whose fields have not expired."""
     for rank in ranks:
         view.meter.count_scan(ELEMENT_WORK_BYTES)
         if not fields.is_expired(fields.item_at(rank)[0]):

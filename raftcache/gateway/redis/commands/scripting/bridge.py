@@ -67,9 +67,7 @@ class ScriptBridge:
         *,
         writes: bool,
     ) -> None:
-        """`name` is the function's name or the script's SHA-1. `rights` are those of the script's user, or None while
-        access control is off.
-        """
+        """`name` is the function's name or the script's SHA-1. `rights` are None while access control is off."""
         self._table = context.table
         self._new_client = context.new_client
         self._view = view

@@ -101,7 +101,6 @@ class ScriptCommands:
         self._flushes = Broadcast(env.node, FLUSH_SCRIPTS, self._cache.flush)
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
-        """Returns the definitions of the scripting commands for the command table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
         script = STRING.checked(_check_source)
         commands: list[RedisCommand[RedisClient]] = [

@@ -81,7 +81,6 @@ def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
 
 
 def _whoami(client: RedisClient) -> object:
-    """Runs ACL WHOAMI."""
     return client.access.user_name().encode()
 
 

@@ -66,9 +66,7 @@ def check_name_length(name: bytes, limits: LimitsSection) -> None:
 
 
 def check_printable(name: bytes, what: str) -> bytes:
-    """Returns `name` if it is printable ASCII without spaces. Raises: `CommandError` otherwise; its message begins with
-    the description `what`.
-    """
+    """Returns `name` if it is printable ASCII without spaces. Raises: a `CommandError` about `what` otherwise."""
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name

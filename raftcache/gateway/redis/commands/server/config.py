@@ -35,7 +35,6 @@ _UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 <
 
 
 def _config_get(client: RedisClient, globs: list[bytes]) -> object:
-    """Runs CONFIG GET."""
     bytes_max, policy = visible_memory_limit(client)
     settings = {
         "appendfsync": "always",

@@ -104,7 +104,6 @@ def _command_info(client: RedisClient, asked: list[bytes]) -> object:
 
 
 def _command_list(client: RedisClient, options: ArgumentReader) -> object:
-    """Runs COMMAND LIST, which returns the names of the commands and subcommands."""
     kind, glob = b"PATTERN", b"*"
     if options.left() == 3 and options.accept(b"FILTERBY"):
         kind, glob = keyword(options.take()), keyword(options.take()).lower()
@@ -117,7 +116,6 @@ def _command_list(client: RedisClient, options: ArgumentReader) -> object:
 
 
 def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs COMMAND GETKEYS, which returns the keys of the command in its arguments."""
     try:
         command = client.table.find(arguments)
     except CommandError as error:

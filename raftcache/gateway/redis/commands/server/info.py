@@ -54,9 +54,7 @@ InfoFields = dict[str, object]
 
 
 class _RemovalTotals:
-    """Running totals of expired and evicted keys for INFO. They never fall, although the shards' counts for a database
-    start again at 0 when it is flushed.
-    """
+    """Totals of expired and evicted keys that never fall, although a flush resets the counts of the shards."""
 
     def __init__(self) -> None:
         self.expired = 0
@@ -88,7 +86,6 @@ class InfoCommand:
         """The highest `used_memory` that INFO has reported on each kind of port: `standalone` or `cluster`."""
 
     def command(self) -> RedisCommand[RedisClient]:
-        """Returns the definition of INFO for the table of Redis commands."""
         return RedisCommand("info", "loading stale", STRINGS.at_least(0), serve=self._serve, needs=RequiredRight.USER)
 
     def _serve(self, client: RedisClient, sections: list[bytes]) -> object:
@@ -252,7 +249,6 @@ def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> Fanou
 
 
 def _commandstats_section(client: RedisClient) -> InfoFields:
-    """Returns the section `Commandstats`: the calls, microseconds and failures of each command."""
     fields: InfoFields = {}
     for method, each in client.env.stats.commands.items():
         name, took_us = method.removeprefix("redis."), each.took_ns // 1000

@@ -115,9 +115,7 @@ def _overlapping(prefixes: tuple[bytes, ...]) -> set[bytes]:
 
 
 def _caching(client: RedisClient, answer: bytes) -> object:
-    """Runs CLIENT CACHING. YES (in OPTIN mode) tracks the reads of the next command or transaction, and NO (in OPTOUT
-    mode) leaves them untracked.
-    """
+    """Runs CLIENT CACHING, which decides whether the reads of the next command or transaction are tracked."""
     tracking = client.tracking
     if tracking is None:
         raise CommandError(

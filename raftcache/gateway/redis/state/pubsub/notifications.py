@@ -33,9 +33,7 @@ from raftcache.shares import NO_OWNER
 from raftcache.statemachine.tables.changes import ChangeKind
 
 CHECK_SECONDS: Final = 0.1
-"""The interval at which the watcher for keyspace events is checked and reopened. It is one Raft tick, because an
-earlier retry would not help.
-"""
+"""The watcher is checked and reopened once in a Raft tick, because an earlier retry would not help."""
 QUEUED_BYTES_MAX: Final = 1 << 20
 CHANGE_BYTES: Final = 192
 """The memory of a queued change, without its key and its note."""
@@ -198,7 +196,6 @@ class KeyspaceNotifier:
             self._disconnect_subscribers(error)
 
     def _disconnect_subscribers(self, error: RaftCacheError) -> None:
-        """Disconnects all subscribers to keyspace events, and logs `error` as the reason."""
         self._position = ""
         for client in list(self._connected.values()):
             if any(may_match_events(kind, name) for kind, names in client.subscriptions.items() for name in names):

@@ -122,7 +122,6 @@ class PubSub:
             self._remove(client, kind, name)
 
     def disconnect(self, client: ClientState, reason: str) -> None:
-        """Ends the subscriptions and the connection of `client`, and logs `reason`."""
         self._env.limiter.on_refused(client.connection.address, "", reason)
         self.unsubscribe_all(client)
         client.connection.quit()

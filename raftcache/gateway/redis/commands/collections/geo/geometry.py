@@ -28,7 +28,6 @@ _NEAREST_CELLS: Final = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 
 
 
 def score_of(position: Position) -> int:
-    """Returns the score of a position on the map."""
     return _interleave(_index_of(position[0], LONGITUDE_MAX), _index_of(position[1], LATITUDE_MAX))
 
 

@@ -87,7 +87,6 @@ class _GeoSearch:
         return is_accepted
 
     def read_common_option(self) -> None:
-        """Reads one of the options that all searches have."""
         reader = self._reader
         if flag := reader.accept_any((*_DETAILS, b"ANY")):
             self.flags.add(flag)
@@ -178,7 +177,6 @@ class _GeoSearch:
 
 
 def _geosearch(view: SlotView, key: bytes, reader: ArgumentReader, destination: bytes | None = None) -> object:
-    """Runs GEOSEARCH, or GEOSEARCHSTORE if there is a `destination`."""
     search = _GeoSearch(view, key, reader)
     search.destination = destination
     while reader.left():

@@ -49,7 +49,6 @@ def _hset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
 
 
 def _hmset(view: SlotView, key: bytes, pairs: list[bytes], name: str) -> object:
-    """Runs HMSET, which is HSET with the reply OK."""
     _hset(view, key, pairs, name)
     return "OK"
 
@@ -65,7 +64,6 @@ def _hsetnx(view: SlotView, key: bytes, field: bytes, value: bytes) -> object:
 
 
 def _hdel(view: SlotView, key: bytes, names: list[bytes]) -> object:
-    """Runs HDEL. Returns the number of fields that it has removed."""
     return remove_named(view, key, names, view.hash(key), b"hdel")
 
 
@@ -115,12 +113,10 @@ def _hstrlen(view: SlotView, key: bytes, field: bytes) -> object:
 
 
 def _hlen(view: SlotView, key: bytes) -> object:
-    """Runs HLEN. Returns the number of fields, which is 0 for an absent key."""
     return view.hash(key, counted=True).length()
 
 
 def _hgetall(view: SlotView, key: bytes) -> object:
-    """Runs HGETALL, which returns all fields with their values."""
     reply = ReplyBuilder(view, MAP)
     for fields, values in view.hash(key, counted=True).chunks():
         reply.add_pairs(fields, values)
@@ -128,7 +124,6 @@ def _hgetall(view: SlotView, key: bytes) -> object:
 
 
 def _hkeys_or_hvals(view: SlotView, key: bytes, of_values: bool) -> object:
-    """Runs HKEYS or HVALS, which return all fields or all values."""
     reply = ReplyBuilder(view)
     for fields, values in view.hash(key, counted=True).chunks():
         reply.add(values if of_values else fields)
@@ -141,7 +136,6 @@ def _hrandfield(view: SlotView, key: bytes, options: ArgumentReader) -> object:
 
 
 def _hscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> object:
-    """Runs HSCAN. Returns the next cursor, and some fields with their values."""
     return scan_fields(view, key, cursor, options, ValueType.HASH, bytes)
 
 

@@ -38,9 +38,7 @@ whole page.
 """
 
 _LIMITED_BLOCK_MIN: Final = 256
-"""The number of members in the first block that ZINTERCARD with a LIMIT tests against the other inputs. Each further
-block is twice as large, up to a maximum.
-"""
+"""The members in the first block of a ZINTERCARD with LIMIT. Each further block has twice as many, up to a maximum."""
 _LIMITED_BLOCK_MAX: Final = 1 << 16
 
 Scores = dict[bytes, float]

@@ -124,17 +124,14 @@ def _allowed_score(old: float | None, given: float, options: set[bytes]) -> floa
 
 
 def _zrem(view: SlotView, key: bytes, names: list[bytes]) -> object:
-    """Runs ZREM. Returns the number of members that it has removed."""
     return remove_named(view, key, names, sorted_set_to_write(view, key), b"zrem")
 
 
 def _zcard(view: SlotView, key: bytes) -> object:
-    """Runs ZCARD. Returns the number of members, which is 0 for an absent key."""
     return sorted_set_to_read(view, key).length()
 
 
 def _zscore(view: SlotView, key: bytes, member: bytes) -> object:
-    """Runs ZSCORE. Returns the score of a member, or nil if the member or the key is absent."""
     return sorted_set_to_read(view, key).score(member)
 
 
@@ -165,7 +162,6 @@ def _zscan(view: SlotView, key: bytes, cursor: int, options: ArgumentReader) -> 
 
 
 def _score_text(encoded: bytes) -> bytes:
-    """Returns an encoded score as Redis prints it."""
     return format_double(decode_score(encoded))
 
 

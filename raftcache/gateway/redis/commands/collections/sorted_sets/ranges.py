@@ -148,7 +148,6 @@ def _zrange(
 def _zrangestore(
     view: SlotView, destination: bytes, key: bytes, start: bytes, stop: bytes, options: ArgumentReader
 ) -> object:
-    """Runs ZRANGESTORE, which overwrites `destination` with a range of `key`. Returns the number of members stored."""
     query = _RangeQuery()
     find = query.parse(start, stop, options, stores=True)
     chunks = query.chunks(sorted_set_to_read(view, key), find)
@@ -162,7 +161,6 @@ def _count(view: SlotView, key: bytes, find: RankFinder) -> object:
 
 
 def _zremrange(view: SlotView, key: bytes, find: RankFinder, name: str) -> object:
-    """Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. Returns the number of members that it has removed."""
     members = sorted_set_to_write(view, key)
     lo, hi = find(members)
     remove_ranks(view, key, members, (lo, hi), name.encode())
@@ -170,7 +168,6 @@ def _zremrange(view: SlotView, key: bytes, find: RankFinder, name: str) -> objec
 
 
 def reply_of_members(view: SlotView, chunks: Iterable[ScoredChunk], *, with_scores: bool) -> object:
-    """Returns the reply that lists the members of `chunks`, each with its score if `with_scores` is set."""
     reply = ReplyBuilder(view)
     for members, scores in chunks:
         if with_scores:
@@ -235,7 +232,6 @@ def _chunks_outside(members: SortedSet, ranks: tuple[int, int]) -> Iterator[Scor
 
 
 def _fill(target: SortedSet, chunks: Iterable[ScoredChunk]) -> None:
-    """Adds the members of `chunks` to `target`."""
     for members, scores in chunks:
         for at, member in enumerate(members):
             target.put(member, scores[at])

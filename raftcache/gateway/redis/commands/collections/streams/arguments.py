@@ -98,7 +98,6 @@ class AddOptions:
             raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
 
     def trims(self) -> bool:
-        """Returns whether MAXLEN or MINID is given."""
         return self.length_max >= 0 or bool(self.id_min)
 
     def _read_options(self, options: ArgumentReader, adds: bool) -> None:

@@ -28,9 +28,7 @@ from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, C
 from raftcache.statemachine.collections.stream import ID_PARTS, MAX_ID, ZERO_ID, EntryStream, format_id
 
 BLOCK_ENTRIES_MAX: Final = 100
-"""Approximate trimming (`~`) removes whole blocks of at most this many entries, as in Redis. So most XADDs only append,
-and trim nothing.
-"""
+"""Trimming with `~` removes whole blocks of up to this many entries, as in Redis. So most XADDs only append."""
 
 BLOCK_BYTES_MAX: Final = 8192
 """The maximum size of a block for approximate trimming (`~`), in bytes as quotas count them. So a block of large
@@ -70,9 +68,7 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
 
 
 def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
-    """Returns how many of the oldest entries to trim. Approximate trimming (`~`) rounds the count down to whole blocks,
-    unless it removes all entries.
-    """
+    """Returns how many of the oldest entries to trim. `~` rounds down to whole blocks, unless all entries go."""
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)
@@ -95,13 +91,11 @@ def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) 
 
 
 def _xtrim(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
-    """Runs XTRIM, which removes the oldest entries. Returns their number."""
     options, stream = AddOptions(reader, adds=False), stream_at(view, key)
     return _trim(view, key, stream, options)
 
 
 def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> object:
-    """Runs XDEL, which removes entries by their ids. Returns the number of entries that it has removed."""
     if view.find(key) is None:
         return 0
     stream = stream_at(view, key)
@@ -138,7 +132,6 @@ def _xsetid(view: SlotView, key: bytes, last_id: bytes, options: ArgumentReader)
 
 
 def _xlen(view: SlotView, key: bytes) -> object:
-    """Runs XLEN. Returns the number of entries, which is 0 for an absent key."""
     return stream_at(view, key, counted=True).length()
 
 

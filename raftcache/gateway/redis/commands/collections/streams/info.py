@@ -93,7 +93,6 @@ def _progress(stream: EntryStream, group: ConsumerGroup) -> dict[bytes, object]:
 
 
 def _xinfo_groups(view: SlotView, key: bytes) -> EncodedReply:
-    """Runs XINFO GROUPS."""
     stream, reply = stream_at(view, key, counted=True, if_absent=NO_SUCH_KEY), ReplyBuilder(view)
     for group in groups_of(stream.collection):
         counts = {b"name": group.name, b"consumers": group.consumer_count(), b"pending": group.pending_count()}
@@ -102,7 +101,6 @@ def _xinfo_groups(view: SlotView, key: bytes) -> EncodedReply:
 
 
 def _xinfo_consumers(view: SlotView, key: bytes, name: bytes) -> EncodedReply:
-    """Runs XINFO CONSUMERS."""
     group = require_group(stream_at(view, key, counted=True, if_absent=NO_SUCH_KEY), key, name, NO_GROUP)
     reply, now_ms = ReplyBuilder(view), view.now_ms
     for consumer in group.consumers():

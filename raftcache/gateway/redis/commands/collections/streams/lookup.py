@@ -63,7 +63,6 @@ class GroupMember:
 
 
 def entry_reply(view: SlotView, entry: StreamEntry) -> list[object]:
-    """Returns an entry's id as text, and the array of its fields and values."""
     fields: list[Any] = entry[1]
     shown = fields if len(fields) <= AT_ONCE_MAX else view.meter.encode_array(fields, view.protocol)
     return [format_id(entry[0]), shown]

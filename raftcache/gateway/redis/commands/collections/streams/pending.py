@@ -157,9 +157,7 @@ def _read_xclaim_options(options: ArgumentReader, claim: _Claim, now_ms: int) ->
 
 
 def _xautoclaim(view: SlotView, key: bytes, name: bytes, consumer: bytes, options: ArgumentReader) -> object:
-    """Runs XAUTOCLAIM. Returns the id at which to go on, the claimed entries, and the ids of the pending entries that it
-    has removed because the stream no longer has them.
-    """
+    """Runs XAUTOCLAIM. Returns the next id, the claimed entries, and the pending ids whose entries were gone."""
     claim, first, count = _Claim(view, options.take(), "XAUTOCLAIM"), parse_start(options.take()), 100
     while options.left():
         if options.accept(b"JUSTID"):
