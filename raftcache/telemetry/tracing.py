@@ -18,8 +18,8 @@ import socket
 import sys
 import threading
 from collections.abc import Mapping
-from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING, Protocol, Self
+from types import ModuleType
+from typing import TYPE_CHECKING, Protocol
 
 from raftcache.errors import ConfigError
 from raftcache.telemetry.names import SPANS
@@ -37,7 +37,7 @@ Attribute = str | int | float | bool
 
 
 class Span(Protocol):
-    """A timed step of a trace. As a context manager it ends on exit, and is marked as failed if an exception passes."""
+    """A timed step of a trace."""
 
     @property
     def recording(self) -> bool:
@@ -54,14 +54,6 @@ class Span(Protocol):
     def traceparent(self) -> str:
         """Returns the W3C `traceparent` with which another node continues this trace, or "" if there is no trace."""
         ...
-
-    def __enter__(self) -> Self:
-        """Returns this span, which ends when the `with` block is left."""
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Ends the span, as failed if an exception is leaving the `with` block."""
 
 
 class Tracer(Protocol):
@@ -98,14 +90,6 @@ class _NoSpan:
 
     def traceparent(self) -> str:
         return ""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        del kind, error, traceback
 
 
 class _NoTracer:
@@ -276,13 +260,3 @@ class _OtelSpan:
         if not context.is_valid:
             return ""
         return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        del error, traceback
-        # Record only the class, because the message may quote a user's data.
-        self.end("" if kind is None else kind.__name__)

@@ -32,8 +32,8 @@ def test_off_is_one_object_that_does_nothing() -> None:
     tracer = make_tracer("off", sample_ratio=1.0)
     assert tracer is NO_TRACER
     assert not tracer.active
-    with tracer.start(names.SPAN_GATEWAY) as span:
-        span.set("shard", 1)
+    span = tracer.start(names.SPAN_GATEWAY)
+    span.set("shard", 1)
     assert span is NO_SPAN
     assert not span.recording
     assert "" == span.traceparent()
@@ -128,11 +128,10 @@ def test_an_unknown_export_protocol_is_refused(monkeypatch: pytest.MonkeyPatch) 
         make_tracer("otlp", sample_ratio=1.0)
 
 
-def test_an_exception_marks_its_span_by_class_alone() -> None:
-    """A span records only the class of an exception, since its message may quote user data."""
+def test_a_failed_span_has_its_reason_as_status() -> None:
+    """The reason with which a span ends is the description of its status."""
     tracer, exporter = recorded()
-    with pytest.raises(ValueError, match="secret"), tracer.start(names.SPAN_APPLY):
-        raise ValueError("secret")
+    tracer.start(names.SPAN_APPLY).end("ValueError")
     (span,) = exporter.get_finished_spans()
     assert "ValueError" == span.status.description
     tracer.close()
