@@ -58,7 +58,7 @@ class EventLogger:
         """`level` and `format` take the values of the settings `log.level` and `log.format`; `auto` chooses columns on
         a terminal, and JSON otherwise. `fields` are added to every line.
         """
-        self._level = EventLevel[level.upper()]
+        self.level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
         self._output = LineWriter(stream)
         self._repeats = _RepeatLimiter(monotonic_ns)
@@ -68,15 +68,6 @@ class EventLogger:
             self._output, processors=[self._drop_or_stamp, render], wrapper_class=structlog.BoundLogger
         )
         self._logger = logger.bind(**dict(fields or {}))
-
-    @property
-    def level(self) -> EventLevel:
-        """The lowest level that is written. It may be changed at any time."""
-        return self._level
-
-    @level.setter
-    def level(self, level: EventLevel) -> None:
-        self._level = level
 
     @property
     def lost(self) -> int:
@@ -92,7 +83,7 @@ class EventLogger:
 
     def write(self, level: EventLevel, name: str, fields: Mapping[str, object]) -> None:
         """Logs an event at an explicit level. It is for the messages of libraries, which have their own levels."""
-        if level >= self._level:
+        if level >= self.level:
             # The key `level` is ours; nothing below may be overwritten by a field of the same name.
             clean = {(f"{key}_" if key in ("ts", "level", "event") else key): value for key, value in fields.items()}
             self._logger.info(name, level=level.name.lower(), **clean)
@@ -116,7 +107,7 @@ class EventLogger:
         handler = _StdlibHandler(self)
         root.handlers[:] = [handler]
         # Libraries' debugging is for those who develop them.
-        root.setLevel(max(self._level, EventLevel.INFO))
+        root.setLevel(max(self.level, EventLevel.INFO))
         show_before = warnings.showwarning
         logging.captureWarnings(True)
         try:
