@@ -31,8 +31,6 @@ class LogStream(Protocol):
 class LineWriter:
     """Writes lines to a stream from a thread, as structlog's innermost logger. It never raises or blocks."""
 
-    __slots__ = ("_lines", "_lost_reported", "_stream", "_torn", "lost")
-
     def __init__(self, stream: LogStream) -> None:
         self._stream = stream
         self._lines: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()

@@ -137,8 +137,6 @@ class EventLogger:
 class _RepeatLimiter:
     """Counts events in time windows, by their name and the fields that identify their source."""
 
-    __slots__ = ("_monotonic_ns", "_windows")
-
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
         # Key -> [start of the window, seen in it]. Ordered by the start of the window, oldest first.

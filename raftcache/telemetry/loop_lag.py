@@ -25,8 +25,6 @@ class LagObserver(Protocol):
 class LoopLagMonitor:
     """Measures how late the event loop runs a periodic timer, between `start` and `stop`."""
 
-    __slots__ = ("_due_ns", "_faults", "_handle", "_lags", "_major_faults", "_monotonic_ns", "_on_stall", "_stall_ns")
-
     def __init__(
         self,
         lags: LagObserver,

@@ -63,34 +63,6 @@ class FastHistogram:
 class Metrics:
     """The Prometheus collector for the counters and histograms that a node updates as things happen."""
 
-    __slots__ = (
-        "_batch_errors",
-        "_events",
-        "_histograms",
-        "_rpc_handled",
-        "_rpc_seconds",
-        "apply_seconds",
-        "cache_grace_seconds",
-        "cache_recall_seconds",
-        "checkpoints",
-        "count_blocked_clients",
-        "count_connections",
-        "grpc_operations",
-        "lmdb_commit_seconds",
-        "loop_lag",
-        "raft_commit_seconds",
-        "read_index_seconds",
-        "registry",
-        "snapshots_received",
-        "snapshots_sent",
-        "split_pause_seconds",
-        "splits",
-        "wal_fsync_commands",
-        "wal_fsync_entries",
-        "wal_fsync_seconds",
-        "wal_write_bytes",
-    )
-
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         """Registers the metrics in `registry`, or in a new one that also has the process's own metrics."""
         self.registry = registry = new_registry() if registry is None else registry

@@ -10,8 +10,6 @@ from raftcache.telemetry.names import EVENTS
 class TelemetryObserver:
     """The `Observer` of a real node, which records metrics and logs events."""
 
-    __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
-
     def __init__(
         self, metrics: Metrics, log: EventLogger, recorders: Sequence[Callable[[str, Mapping[str, object]], None]] = ()
     ) -> None:

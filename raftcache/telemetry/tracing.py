@@ -188,7 +188,6 @@ def _provider(processor: "SpanProcessor", attributes: Mapping[str, str]) -> "Tra
 class _OtelTracer:
     """Implements `Tracer` with OpenTelemetry. It uses its own provider, and leaves the global one untouched."""
 
-    __slots__ = ("_api", "_empty_context", "_propagator", "_provider", "_random", "_sample_ratio", "_tracer")
     active = True
 
     def __init__(self, provider: "TracerProvider", sample_ratio: float) -> None:

@@ -61,7 +61,7 @@ UNFED: dict[str, str] = {}
 @pytest.mark.interpreted
 def test_every_metric_that_is_pushed_is_fed_by_somebody() -> None:
     """Every pushed metric is updated somewhere, since a series that stays zero would look healthy."""
-    offered = {name for name in (*Metrics.__slots__, *vars(Metrics)) if not name.startswith("_")}
+    offered = {name for name in dir(Metrics()) if not name.startswith("_")}
     offered -= {"registry", "describe", "collect"}  # The registry's.
     sources = [path for path in PACKAGE.rglob("*.py") if path.name != "metrics.py"]
     used = {match for path in sources for match in re.findall(r"metrics\.(\w+)", path.read_text())}
