@@ -27,7 +27,7 @@ from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, confirm, duration, keys_options, size, yes_option
+from raftcache.cli.toolkit.options import Target, confirm, duration_option, keys_options, size, yes_option
 from raftcache.cli.toolkit.output import Document, note, output_option, plural, show
 from raftcache.client import AsyncClient
 from raftcache.client.model import ops
@@ -75,15 +75,7 @@ class BenchResult:
 @click.option(
     "--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, show_default=True, help="Concurrent requests."
 )
-@click.option(
-    "--duration",
-    "seconds",
-    type=duration,
-    default="10s",
-    show_default=True,
-    metavar="DURATION",
-    help="How long to run.",
-)
+@duration_option("--duration", "seconds", default="10s", help="How long to run.")
 @click.option(
     "--size", type=size, metavar="SIZE", default="100B", show_default=True, help="Size of values: 100B, 4KiB, 1MiB."
 )

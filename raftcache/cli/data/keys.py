@@ -13,7 +13,7 @@ import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -23,9 +23,10 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_int64, parse_uint64
 from raftcache.cli.toolkit.options import (
+    Decorated,
     Target,
     TextCommand,
-    duration,
+    duration_option,
     key_option,
     keys_options,
     read_file,
@@ -53,21 +54,17 @@ from raftcache.client.model.expiry import Ttl
 from raftcache.client.model.options import Consistency
 from raftcache.client.model.results import CasResult, Guard
 
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""
 
 
-def consistency_option(function: Decorated) -> Decorated:
-    """Adds `--consistency` to a command, which gets it as the parameter `consistency`."""
-    return click.option(
-        "--consistency",
-        type=click.Choice(["linearizable", "stale"]),
-        default="linearizable",
-        show_default=True,
-        help="stale: read from any one replica, even without a majority; the value may be old.",
-    )(function)
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "stale"]),
+    default="linearizable",
+    show_default=True,
+    help="stale: read from any one replica, even without a majority; the value may be old.",
+)
 
 
 def parse_guard(value: str) -> Guard:
@@ -141,9 +138,7 @@ def entry_document(entry: Entry | None) -> Document | None:
 @click.command(cls=TextCommand)
 @click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
 @key_option
-@click.option(
-    "--max-age", type=duration, metavar="DURATION", help="Read from any replica that is at most this far behind."
-)
+@duration_option("--max-age", help="Read from any replica that is at most this far behind.")
 @click.option("--set", "new", metavar="VALUE", help="Replace the value, atomically with the read.")
 @click.option("--touch", type=parse_ttl, metavar="TTL", help="Give the key this TTL, atomically with the read.")
 @click.option("--delete", "deletes", is_flag=True, help="Delete the key, atomically with the read.")

@@ -10,7 +10,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
-from raftcache.cli.toolkit.options import Target, duration, keys_options, target_options
+from raftcache.cli.toolkit.options import Target, duration_option, keys_options, target_options
 from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import RENEWALS_PER_TTL
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
@@ -34,14 +34,7 @@ def lease() -> None:
 
 @lease.command()
 @click.argument("key")
-@click.option(
-    "--ttl",
-    type=duration,
-    default="15s",
-    metavar="DURATION",
-    show_default=True,
-    help="How long the lease lasts without a renewal.",
-)
+@duration_option("--ttl", default="15s", help="How long the lease lasts without a renewal.")
 @keys_options
 @output_option
 def grant(key: str, ttl: float, target: Target, output: str) -> None:

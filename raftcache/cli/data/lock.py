@@ -19,7 +19,7 @@ import click
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, TextCommand, duration, keys_options
+from raftcache.cli.toolkit.options import Target, TextCommand, duration_option, keys_options
 from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import Lock
 from raftcache.client.model.credentials import SECRET_VARIABLES
@@ -45,15 +45,8 @@ without the lock.
 @click.command(cls=TextCommand)
 @click.argument("name")
 @click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
-@click.option(
-    "--ttl",
-    type=duration,
-    default="15s",
-    metavar="DURATION",
-    show_default=True,
-    help="How long the lock outlives a holder that has died.",
-)
-@click.option("--wait", type=duration, metavar="DURATION", help="Give up after this long. Default: wait for ever.")
+@duration_option("--ttl", default="15s", help="How long the lock outlives a holder that has died.")
+@duration_option("--wait", help="Give up after this long. Default: wait for ever.")
 @click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
 @click.option("--pass-credentials", is_flag=True, help="Leave the password or token in the program's environment.")
 @keys_options

@@ -71,6 +71,11 @@ def duration(value: str | float) -> float:
     return seconds
 
 
+def duration_option(*names: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+    """Like `click.option`, for a duration that the command gets in seconds."""
+    return click.option(*names, type=duration, metavar="DURATION", show_default=True, **settings)
+
+
 def size(value: str | int) -> int:
     """Parses a size option such as `100B`, `1KiB` or `2MB` into bytes. Raises: `BadParameter`."""
     from raftcache.config.quantities import parse_size
@@ -101,10 +106,7 @@ def text_bytes(value: str | bytes) -> bytes:
 # --- Confirmation -------------------------------------------------------------------------------------------------
 
 
-def yes_option(function: Decorated) -> Decorated:
-    """Adds `--yes` to a command, which gets it as the parameter `yes` and passes it to `confirm`."""
-    about = "Do not ask before data or failure tolerance is lost."
-    return click.option("-y", "--yes", is_flag=True, help=about)(function)
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before data or failure tolerance is lost.")
 
 
 def confirm(loss: str, *, yes: bool) -> None:
@@ -256,14 +258,12 @@ class TextCommand(click.Command):
             raise click.NoSuchOption(error.option_name, message, guesses, ctx) from None
 
 
-def key_option(function: Decorated) -> Decorated:
-    """Adds `--key-b64` to a command, which gets it as the parameter `key_b64`."""
-    return click.option(
-        "--key-b64",
-        type=base64_bytes,
-        metavar="BASE64",
-        help="The key in base64, instead of KEY, if it is not text.",
-    )(function)
+key_option = click.option(
+    "--key-b64",
+    type=base64_bytes,
+    metavar="BASE64",
+    help="The key in base64, instead of KEY, if it is not text.",
+)
 
 
 def take_key(words: list[str], key_b64: bytes | None) -> bytes:

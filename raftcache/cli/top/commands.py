@@ -10,7 +10,7 @@ from raftcache.cli.terminal import red, redraw, terminal_size, wrap
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, duration, target_options
+from raftcache.cli.toolkit.options import Target, duration_option, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 from raftcache.cli.top.keyboard import wait_for_quit
 from raftcache.cli.top.view import top_document, top_text
@@ -21,9 +21,7 @@ from raftcache.clock import SystemClock
 @target_options
 @output_option
 @click.option("--json", "as_json", is_flag=True, help="The same as -o json: one line for each sample.")
-@click.option(
-    "--interval", type=duration, metavar="DURATION", default="5s", show_default=True, help="Time between two samples."
-)
+@duration_option("--interval", default="5s", help="Time between two samples.")
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after N samples.")
 def top(target: Target, output: str, as_json: bool, interval: float, count: int | None) -> None:
     """Show live rates of nodes, namespaces and shards.
