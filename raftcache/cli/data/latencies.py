@@ -3,6 +3,8 @@
 As in HdrHistogram, each power of two is split into 32 buckets, so a percentile is at most 1/32 too high.
 """
 
+from collections import Counter
+
 SUB_BUCKET_BITS = 5
 
 
@@ -10,24 +12,21 @@ class LatencyHistogram:
     """A histogram of latencies in nanoseconds, with their count and exact maximum."""
 
     def __init__(self) -> None:
-        self._buckets: dict[int, int] = {}
+        self._buckets: Counter[int] = Counter()
         self.count = 0
         self.max_ns = 0
 
     def add(self, latency_ns: int) -> None:
-        bucket = _bucket_of(latency_ns)
-        self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
+        self._buckets[_bucket_of(latency_ns)] += 1
         self.count += 1
         self.max_ns = max(self.max_ns, latency_ns)
 
     def merged(self, other: "LatencyHistogram") -> "LatencyHistogram":
         """Returns a new histogram with the samples of this one and of `other`."""
         both = LatencyHistogram()
-        for one in (self, other):
-            for bucket, count in one._buckets.items():
-                both._buckets[bucket] = both._buckets.get(bucket, 0) + count
-            both.count += one.count
-            both.max_ns = max(both.max_ns, one.max_ns)
+        both._buckets = self._buckets + other._buckets
+        both.count = self.count + other.count
+        both.max_ns = max(self.max_ns, other.max_ns)
         return both
 
     def percentile_ns(self, percent: float) -> int:

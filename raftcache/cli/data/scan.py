@@ -77,7 +77,7 @@ def scan(
     with translate_errors(writes=False), open_client(target, consistency) as client:
         if only_count:
             found = client.count(prefix=prefix, start=start, end=end)
-            _print_count(found, output)
+            show(output, "count", {"count": str(found)}, str(found))
         else:
             # One more than wanted tells whether there are more.
             entries = client.scan(
@@ -103,10 +103,6 @@ def _print_random_key(target: Target, output: str) -> None:
     show(output, "random-key", document, printable(key) if key is not None else None)
     if key is None:
         raise CliError("there are no keys", code=ExitCode.NOT_FOUND)
-
-
-def _print_count(count: int, output: str) -> None:
-    show(output, "count", {"count": str(count)}, str(count))
 
 
 def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output: str) -> int:

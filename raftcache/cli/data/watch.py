@@ -65,7 +65,7 @@ def watch(
         ) as changes,
     ):
         if events == 0:
-            _print_position(changes.position, output)
+            show(output, "position", {"position": changes.position}, changes.position)
             return
         advice = ""
         try:
@@ -79,11 +79,6 @@ def watch(
             raise
         finally:
             note(advice or f"to continue: --position {changes.position}")
-
-
-def _print_position(position: str, output: str) -> None:
-    """Prints the token from which a later watch can resume, plain or as JSON."""
-    show(output, "position", {"position": position}, position)
 
 
 def _print_event_line(event: Event) -> None:
