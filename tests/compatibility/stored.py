@@ -150,6 +150,7 @@ def _cause_rare_operations(node: Node) -> None:
     with Client(node.address, namespace="cache", timeout=120) as client:
         for number in range(5):
             client.put(str(number), b"v")
+    wait_until(lambda: "Evict" not in missing_operations(node.data), "an eviction", poll_seconds=0.2)
     run(node, "namespace drop cache --yes")
     with Client(node.address, timeout=120) as client:
         lease = client.grant_lease("revoked", ttl=600)
