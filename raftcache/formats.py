@@ -116,9 +116,16 @@ class VersionedFormat(Format[T]):
 
 
 class JsonFormat(Format[T]):
-    """A format that people can read. Equal values have equal bytes, whatever the order of their dictionaries."""
+    """A format that people can read. With `sort_keys`, equal values have equal bytes, and all keys must be strings."""
 
-    def __init__(self, what: str, value_type: TypeForm[T], error: Callable[[str], Exception] = MalformedBytes) -> None:
+    def __init__(
+        self,
+        what: str,
+        value_type: TypeForm[T],
+        error: Callable[[str], Exception] = MalformedBytes,
+        *,
+        sort_keys: bool = True,
+    ) -> None:
         super().__init__(what, value_type, error)
-        self.encode = json.Encoder(order="deterministic").encode
+        self.encode = json.Encoder(order="deterministic" if sort_keys else None).encode
         self._decode = json.Decoder(value_type).decode

@@ -59,7 +59,9 @@ Classes = inspect.StructType | inspect.DataclassType | inspect.NamedTupleType
 @cache
 def declared() -> dict[str, Format[Any]]:
     """Returns all formats by name, with one for the request and one for the response of each RPC."""
-    found: dict[str, Format[Any]] = {name: JsonFormat(name, kind) for name, kind in _JSON_FILES.items()}
+    found: dict[str, Format[Any]] = {
+        name: JsonFormat(name, kind, sort_keys=False) for name, kind in _JSON_FILES.items()
+    }
     for path in sorted((TOP / "raftcache").rglob("*.py")):
         if re.search(r"(Format|Rpc)\(", path.read_text()):
             module = import_module(".".join(path.relative_to(TOP).with_suffix("").parts).removesuffix(".__init__"))
@@ -141,14 +143,9 @@ def make_samples(formats: dict[str, Format[Any]]) -> Baseline:
         is_json = isinstance(form, JsonFormat)
         head = bytes([form.version]) if isinstance(form, VersionedFormat) else b""
         values = _values(inspect.type_info(form.value_type), count(1))
-        encoded = [_rewrite(form, head + (json if is_json else msgpack).encode(value)) for value in values]
+        encoded = [form.encode(form.decode(head + (json if is_json else msgpack).encode(value))) for value in values]
         found[name] = {"samples": [data.decode() if is_json else data.hex() for data in encoded]}
     return found
-
-
-def _rewrite(form: Format[Any], data: bytes) -> bytes:
-    """Decodes and encodes `data`. JSON is not sorted, because `JsonFormat` cannot sort keys that are numbers."""
-    return (json if isinstance(form, JsonFormat) else form).encode(form.decode(data))
 
 
 def _values(kind: inspect.Type, numbers: Iterator[int]) -> list[Any]:
@@ -203,7 +200,7 @@ def misread_samples(recorded: Baseline, formats: dict[str, Format[Any]]) -> list
         for text in recorded[name]["samples"]:
             old = text.encode() if is_json else bytes.fromhex(text)
             try:
-                new = _rewrite(form, old)
+                new = form.encode(form.decode(old))
             except (ValueError, RaftCacheError) as error:
                 found.append(f"{name} cannot be read: {error}")
                 continue

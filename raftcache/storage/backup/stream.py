@@ -13,10 +13,9 @@ Rules of this file:
 - Blocks are processed by column, with loops in C. One Python statement per record would cost as much as compressing it.
 """
 
-import json
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from heapq import merge
 from itertools import accumulate, pairwise
 from operator import add, itemgetter
@@ -103,7 +102,7 @@ class BackupShardHeader:
         )
 
 
-_HEADER = JsonFormat("the header of a shard's backup", BackupShardHeader, Corruption)
+_HEADER = JsonFormat("the header of a shard's backup", BackupShardHeader, Corruption, sort_keys=False)
 _UNFLUSHED: Format[tuple[bytes, dict[bytes, bytes | None]]] = Format(
     "the unflushed part of a backup", tuple[bytes, dict[bytes, bytes | None]]
 )
@@ -170,7 +169,7 @@ def pack(records: Records, unflushed: bytes = b"") -> Iterator[bytes]:
         items = merge(written, (item for item in items if item[0] not in recent))
     else:
         head = BackupShardHeader.of(records, AppliedState.load(records))
-    yield block(json.dumps(asdict(head)).encode(), 0)
+    yield block(_HEADER.encode(head), 0)
     for keys, values in verify_records(head, _columns_of(items)):
         lengths = struct.pack(f">{len(values)}I", *map(len, values))
         key_lengths = struct.pack(f">{len(keys)}H", *map(len, keys))

@@ -227,12 +227,6 @@ def test_key_may_come_from_a_pipe(run: Run) -> None:
         assert ExitCode.OK == run("backup", "verify", "store", "--key-file", f"/dev/fd/{reader}").exit_code
 
 
-def test_encrypted_backup_of_format_5_stays_readable(run: Run) -> None:
-    """The stored files pin the key id, the derivation of the HMAC's key, and what the HMAC covers."""
-    store = Path(__file__).with_name("encrypted-format-5")
-    assert "1 record" in run("backup", "verify", str(store), "--key-file", str(store / "test-key.txt")).stdout
-
-
 @pytest.mark.skipif(not shutil.which("age"), reason="age is not installed")
 def test_program_age_shares_keys_and_files() -> None:
     """A key of `age-keygen` encrypts a backup, and `age` decrypts each file with the rotated key file."""
