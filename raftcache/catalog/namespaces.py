@@ -68,6 +68,7 @@ class NamespaceChange:
             old.default_ttl_ms if self.default_ttl_ms is None else self.default_ttl_ms,
             old.renamed_epoch,
             old.suspended_epoch,
+            old.token_floor,
         )
         if new.default_ttl_ms > TTL_MS_MAX:
             raise bad_ttl_error(new.default_ttl_ms)
@@ -125,7 +126,7 @@ class NamespaceList:
         if len(self.by_name) >= NAMESPACES_MAX:
             raise PreconditionFailed(f"a cluster has at most {NAMESPACES_MAX} namespaces: drop one first")
         number = self._new_number(self._with_fewest_pinned(shards) if settings.pinned else None)
-        new = settings.apply_to(Namespace(number, name))
+        new = settings.apply_to(Namespace(number, name, token_floor=self.token_floor))
         return NamespaceList(self.epoch + 1, serial_of(number) + 1, self.by_name | {name: new}, self.token_floor)
 
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
@@ -152,7 +153,8 @@ class NamespaceList:
             if old.number in numbers:
                 own = next((ranges for ranges in shards if _is_pinned_in(old.number, ranges)), _ALL_SLOTS)
                 number = listed._new_number(own if is_pinned(old.number) else None)
-                by_name = listed.without(old).by_name | {old.name: _with_settings_of(old, Namespace(number, old.name))}
+                empty = replace(old, number=number, renamed_epoch=0, suspended_epoch=0)
+                by_name = listed.without(old).by_name | {old.name: empty}
                 listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name, self.token_floor)
         return listed
 
@@ -189,6 +191,13 @@ class NamespaceList:
         """
         pairs = [(first, second), (second, first)]
         return self._with([_with_settings_of(new, self._renamed(old.name, to=new.name)) for old, new in pairs])
+
+    def with_token_floor(self, revision: int) -> "NamespaceList":
+        """Completes a change that has dropped or renamed namespaces, whose shards had at most this `revision`."""
+        floor = max(self.token_floor, revision)
+        renamed = [each for each in self.by_name.values() if each.renamed_epoch == self.epoch]
+        by_name = self.by_name | {each.name: replace(each, token_floor=floor) for each in renamed}
+        return replace(self, by_name=by_name, token_floor=floor)
 
     def with_suspended(self, namespaces: list[Namespace]) -> "NamespaceList":
         """Returns the list with `namespaces` suspended. Those that are suspended already stay unchanged."""

@@ -168,7 +168,7 @@ class NamespaceAdmin:
                 raise Unavailable(
                     f"namespace {name} was created, flushed or resumed meanwhile; nothing was changed: try again"
                 )
-            return old if new is old else replace(new, token_floor=max(old.token_floor, token_floor))
+            return old if new is old else new.with_token_floor(token_floor)
 
         try:
             parts = await self._await_adoption(suspended, losing, by_nodes=False)

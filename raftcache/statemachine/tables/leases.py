@@ -166,9 +166,14 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
 
     Returns the key and the new value of the fence's record, for `store_fence`.
 
-    Raises: `Fenced` if `token` is lower.
+    Raises: `Fenced` if `token` is lower, or older than the namespace.
     """
     share = table.namespaces.shares.get(namespace)
+    if share is not None and 0 < token <= share.namespace.token_floor:
+        raise Fenced(
+            f"token {token} of the lock {describe_key(name)} is from before its namespace was restored, converted or "
+            "created; nothing was changed"
+        )
     key = fence_key(slot, "" if share is None else share.namespace.name, name)
     number = namespace.to_bytes(4, "big")
     # A backup of release 0.3 has one fence for all namespaces, under the second key. Nothing but a restore writes it.

@@ -57,6 +57,8 @@ class Namespace:
     """The epoch of the list of namespaces at which this namespace was suspended, or 0 if it is not suspended. A
     namespace is suspended just before its name is taken away, as by a rename or a replacement.
     """
+    token_floor: U64 = 0
+    """The list's `token_floor` when this namespace got its name. Tokens up to it are those of locks that have ended."""
 
     def limits(self) -> tuple[int, int]:
         """Returns its quotas of bytes and of keys."""

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from raftcache import Cache, Client, ops
+from raftcache import Cache, Client, Fenced, ops
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.output import format_timestamp
@@ -118,3 +118,23 @@ def test_a_restored_default_namespace_has_every_feature(tmp_path: Path) -> None:
         command(cluster, "del", "--all", "--yes")
         command(cluster, "backup", "restore", tmp_path / "second")
         assert [b"a", b"c", b"saved"] == [entry.key for entry in client.scan()]
+
+
+@pytest.mark.parametrize("options", [["--pinned"], []], ids=["pinned", "sharded"])
+def test_a_holder_from_before_a_restore_or_a_drop_is_fenced(tmp_path: Path, options: list[str]) -> None:
+    """No slot has seen a newer token by then. The next holder's token passes."""
+    create = ("namespace", "create", "jobs", *options)
+    restore = ("backup", "restore", tmp_path / "store", "--namespace=jobs", "--yes")
+    with running(tmp_path, nodes=1, shards=2) as cluster:
+        command(cluster, *create)
+        with Client(cluster.endpoints, namespace="jobs", timeout=60) as client:
+            client.put("k", b"saved")
+            command(cluster, "backup", "save", tmp_path / "store")
+            for commands in ([restore], [("namespace", "drop", "jobs", "--yes"), create], [restore]):
+                with client.lock("lock") as lock:
+                    guard = lock.guard
+                    client.put("k", b"current", guard=guard)
+                for words in commands:
+                    command(cluster, *words)
+                with pytest.raises(Fenced):
+                    client.put("k", b"late", guard=guard)

@@ -38,11 +38,11 @@ def test_the_bytes_of_the_ownership() -> None:
 
 def test_the_bytes_of_an_allocation() -> None:
     """The quota shares are a part of the table hashes."""
-    share = QuotaShare(Namespace(16, "a", 1, 2, Eviction.TTL, 4, 5, 6), 7)
+    share = QuotaShare(Namespace(16, "a", 1, 2, Eviction.TTL, 4, 5, 6, 3), 7)
     assert (
         b"\x85\xa5stamp\x92\1\2\xa5epoch\3\xabnext_number\x11\xa6shares\x91\x93"
-        b"\x88\xa6number\x10\xa4name\xa1a\xa9bytes_max\1\xa8keys_max\2\xa8eviction\3\xaedefault_ttl_ms\4"
-        b"\xadrenamed_epoch\5\xafsuspended_epoch\6\7\xcf\x3f\xff\xff\xff\xff\xff\xff\xff\xabtoken_floor\4"
+        b"\x89\xa6number\x10\xa4name\xa1a\xa9bytes_max\1\xa8keys_max\2\xa8eviction\3\xaedefault_ttl_ms\4"
+        b"\xadrenamed_epoch\5\xafsuspended_epoch\6\xabtoken_floor\3\7\xcf\x3f\xff\xff\xff\xff\xff\xff\xff\xabtoken_floor\4"
     ) == ALLOCATION.encode(QuotaAllocation((1, 2), 3, 17, (share,), 4))
 
 

@@ -117,7 +117,7 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
     settings = to_message(
         admin_pb2.NamespaceSettings,
         namespace,
-        omit=("number", "name", "renamed_epoch", "suspended_epoch"),
+        omit=("number", "name", "renamed_epoch", "suspended_epoch", "token_floor"),
         bytes_max=_limit(namespace.bytes_max),
         keys_max=_limit(namespace.keys_max),
         eviction=_NUMBERS[namespace.eviction],

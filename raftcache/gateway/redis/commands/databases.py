@@ -182,7 +182,7 @@ class _DatabaseSwap(DatabaseChange):
         if not self._before:
             self._client.access.report_removal("namespace_replaced", "SWAPDB", self._names)
         self._before, self._after, self._outcome = self._identities(listed), self._identities(swapped), "OK"
-        return replace(swapped, token_floor=max([listed.token_floor, *[part.revision for part in self._parts]]))
+        return swapped.with_token_floor(max([part.revision for part in self._parts], default=0))
 
     def _with_suspended(self, listed: NamespaceList, pair: list[Namespace]) -> NamespaceList:
         """Returns `listed` with a new suspension of `pair`. An earlier one of this command is not reused, because
