@@ -1,6 +1,7 @@
 """Encrypted backups without a cluster: key files, rotation, and what somebody can do who may write to the store."""
 
 import base64
+import hmac
 import json
 import os
 import random
@@ -241,3 +242,11 @@ def test_program_age_shares_keys_and_files() -> None:
     assert USERS.encode() == decrypt(next(NEW.glob("auth-*.json.age")).read_bytes())
     _, block, _ = blocks_of([decrypt(next(NEW.glob("shard-*.part.age")).read_bytes())])
     assert VALUE in block.columns()[1][0]
+
+
+def test_the_hmac_needs_the_secret_half_of_the_key() -> None:
+    """Its key is derived here by RFC 5869. One from the public half would let anybody forge a backup."""
+    secret = KEY.read_text().split()[-1]
+    extracted = hmac.digest(bytes(32), secret.encode(), "sha256")
+    derived = hmac.digest(extracted, b"raftcache backup manifest v1\1", "sha256")
+    assert hmac.digest(derived, b"data", "sha256") == BackupKey(secret).hmac_of(b"data")

@@ -16,6 +16,7 @@ from raftcache import Client, DeadlineExceeded, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer import value_writer
 from raftcache.cli.transfer.collection_writer import ATTEMPTS_MAX
@@ -214,3 +215,37 @@ def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, m
     assert "replaces namespace redis-9" in restore(cluster, "hot", "redis-9", ExitCode.PRECONDITION)
     assert {*before, "redis-9"} == set(namespaces(cluster))
     assert "mine" == command(cluster, "get", "first", "--namespace", "redis-9").stdout.strip()
+
+
+@pytest.mark.slow
+def test_a_backup_whose_keys_have_all_expired_replaces_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That shows only after the user has agreed."""
+    before = namespaces(cluster)
+    monkeypatch.setattr(namespace_restore, "read_namespace", lambda *_: [Mock(expire_at_ms=1)])
+    command(cluster, "backup", "restore", cluster.root / "backups", "--namespace=hot", "--yes", code=ExitCode.NOT_FOUND)
+    assert before == namespaces(cluster)
+
+
+@pytest.mark.slow
+def test_an_existing_namespace_keeps_its_kind(cluster: Cluster) -> None:
+    """The clients of a pinned namespace rely on transactions over any keys."""
+    command(cluster, "namespace", "create", "pinned", "--pinned")
+    before = namespaces(cluster)
+    restore(cluster, "hot", "pinned")
+    assert before == namespaces(cluster)
+
+
+@pytest.mark.slow
+def test_the_last_step_of_a_restore_can_be_repeated(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its response may be lost, and the temporary name is gone by then."""
+    call = AdminClient.call_with_retries
+
+    def repeat(admin: AdminClient, request: object, **options: object) -> object:
+        if isinstance(request, admin_pb2.ReplaceNamespaceRequest):
+            call(admin, request, **options)
+        return call(admin, request, **options)
+
+    monkeypatch.setattr(AdminClient, "call_with_retries", repeat)
+    assert "703 keys" in restore(cluster, "hot", "repeated")

@@ -321,3 +321,15 @@ def test_each_keep_option_reaches_the_policy(run: Run, monkeypatch: pytest.Monke
     monkeypatch.setattr(schedule, "BackupScheduler", scheduler := Mock(side_effect=KeyboardInterrupt))
     run("backup", "schedule", "backups", f"--keep-{period}=3", "--endpoints=127.0.0.1:1")
     assert RetentionPolicy(**{period: 3}) == scheduler.call_args.args[2].retention
+
+
+def test_only_complete_backups_count_towards_the_minimum(nightly: ScheduledCluster) -> None:
+    """That minimum protects the backups whose deletion the operator has not confirmed."""
+    series = BackupSeries(str(nightly.location))
+    old, unfinished, new = (series.archive_at(hours * HOUR) for hours in (12, 13, 14))
+    nightly.save(old)
+    unfinished.begin(cluster=nightly.cluster, settings={}, now_ms=13 * HOUR)
+    nightly.sleep(7200)
+    nightly.save(new)
+    delete_old(series.up_to(new.manifest()), RetentionPolicy(1), kept_min=2)
+    assert [True, False, True] == [each.exists() for each in (old, unfinished, new)]

@@ -134,3 +134,10 @@ def test_link_in_a_backup_overwrites_no_other_file(archive: BackupArchive, tmp_p
     with pytest.raises(OSError, match="symbolic links"):
         archive.delete()
     assert "kept" == other.read_text()
+
+
+def test_the_manifest_bounds_the_sum_of_the_blocks(archive: BackupArchive) -> None:
+    """Each block alone is within the size that it states."""
+    edit_manifest(archive, lambda fields: first_part(fields).update(plain_bytes=first_part(fields)["plain_bytes"] - 1))
+    with pytest.raises(Corruption, match="more than the manifest says"):
+        read(archive)
