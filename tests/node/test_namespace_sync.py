@@ -500,3 +500,13 @@ def test_merged_puts_with_different_results_are_not_repeated_together() -> None:
     assert [True, False, False] == [reply == b"OK" for reply in wire.pipeline("SET a 1", "SET b 1", "SET c 1")]
     requests = [each for call in sent if call.kind == FORWARD.number for each in decode_requests(call.payload, 0)[1]]
     assert 1 == sum(isinstance(each.operation, PutMany) for each in requests)
+
+
+@pytest.mark.slow
+def test_a_lease_cannot_be_renewed_after_a_flush() -> None:
+    """Its holder thus learns that its keys are gone."""
+    scene = Scene()
+    lease = scene.run(GrantLease(b"k", 60_000, scene.leader.engine.metadata.namespaces.named(NAME).number)).lease
+    assert lease == scene.run(KeepAlive(lease)).lease
+    scene.wire.pipeline("FLUSHDB", "SET price new")
+    assert "LEASE_EXPIRED" == scene.run(KeepAlive(lease)).reason

@@ -1,6 +1,6 @@
 """Leases, locks and fences in the state machine: against a model, and at their bounds."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -36,6 +36,7 @@ from raftcache.statemachine.operations import (
     Put,
     RevokeLease,
     Scan,
+    SetNamespaces,
     Touch,
     Transaction,
     TtlKind,
@@ -375,3 +376,10 @@ def test_a_new_leased_key_has_no_ttl_to_keep() -> None:
     shard.run(Put(b"t", b"", ttl_kind=TtlKind.KEEP, lease=lease, namespace=16))
     shard.pass_time(50)
     assert shard.ask(Get(b"t", 16)).entry is not None
+
+
+def test_tokens_in_the_default_namespace_lie_above_the_floor() -> None:
+    """Its first number can lose the name and get it back, when a restore in place is undone."""
+    shard = Shard()
+    shard.one(SetNamespaces(replace(shard.machine.namespaces.allocation, stamp=(1, 1), token_floor=1000)))
+    assert shard.one(Lock(b"job", 60_000)).claim // SLOT_COUNT > 1000

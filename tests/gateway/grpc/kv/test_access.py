@@ -511,3 +511,10 @@ def test_a_watch_pauses_for_the_password_check_when_access_control_is_switched_o
     assert [] == stream.keys()
     scene.auth.scheduler.run()
     assert (keys, ends) == (stream.keys(), codes_of(stream.finished))
+
+
+@pytest.mark.parametrize("bounds", [{"lo": b"\0"}, {"hi": b"\xff"}, {"lo": b"\0", "hi": b"\xff\xff"}])
+def test_each_usual_range_of_all_keys_needs_the_right_to_flush(bounds: dict[str, bytes]) -> None:
+    """The rights to read and write them all are not enough."""
+    refusal = Scene(prefix_role(b"")).ada.answer("DeleteRange", kv_pb2.DeleteRangeRequest(**bounds))
+    assert "may not flush" in refusal.message
