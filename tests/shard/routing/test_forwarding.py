@@ -168,3 +168,10 @@ def test_what_a_write_returned_is_never_left_out() -> None:
     left_out = [outcome for outcome in got if isinstance(outcome, Unavailable)]
     assert 2 == len(left_out)
     assert all(isinstance(outcome, ResponseFull) for outcome in left_out)
+
+
+def test_a_forwarded_write_keeps_its_predecessor() -> None:
+    """It travels apart from the rest of the stamp."""
+    sent = Request(None, Put(b"k", b"v"), Slot(1), 0, stamp=SessionStamp(9, 3, 1, after=2))
+    _, (received,) = decode_requests(encode_requests(SHARD, [sent], 0), 0)
+    assert sent.stamp == received.stamp

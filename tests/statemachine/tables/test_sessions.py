@@ -679,3 +679,23 @@ def test_a_write_shares_the_refusal_of_a_predecessor_that_must_be_sent_anew() ->
     assert "NAMESPACE_CHANGED" == shard.refused(Put(b"k", b"v", namespace=16), stamps[0]).reason
     results = shard.run(*[Put(key, b"v", namespace=17) for key in (b"k", b"other", b"k")], stamps=stamps)
     assert ["NAMESPACE_CHANGED", "", "NAMESPACE_CHANGED"] == [getattr(each, "reason", "") for each in results]
+
+
+@pytest.mark.parametrize("after", [(1, 0), (0, 1)])
+def test_a_put_keeps_its_predecessor_beside_other_puts(shard: Shard, after: tuple[int, int]) -> None:
+    """The leader merges consecutive puts into a run, which has only one stamp."""
+    session = shard.open()
+    stamps = [SessionStamp(session, sequence, 1, after=each) for sequence, each in enumerate(after, 2)]
+    results = shard.run(Put(b"a", b""), Put(b"b", b""), stamps=stamps)
+    assert [bool(each) for each in after] == [isinstance(each, Failure) for each in results]
+
+
+def test_the_write_of_a_user_shares_the_refusal_of_its_predecessor(shard: Shard) -> None:
+    """With access control on, a cached reply begins with a digest of its operation."""
+    shard.allocate(QuotaShare(Namespace(17, "app")))
+    user = UserId(5)
+    (opening := OpenSession()).set_requester(Requester(user))
+    session = shard.one(opening).session
+    first = shard.refused(Put(b"k", b"1", namespace=16), SessionStamp(session, 1, 1, user))
+    second = shard.refused(Put(b"k", b"2", namespace=17), SessionStamp(session, 2, 1, user, after=1))
+    assert ["NAMESPACE_CHANGED"] * 2 == [first.reason, second.reason]

@@ -210,3 +210,11 @@ def test_expired_session_refuses_all_puts_definitely() -> None:
     results = caller.batch(*stamped(opened(caller, b"{a}") + (1 << 20), 1, b"{a}1", b"{a}2"))
     assert {("SESSION_EXPIRED", True)} == {(result.error.reason, result.error.definite) for result in results}
     assert took_the_fast_path(caller)
+
+
+def test_a_put_waits_for_a_predecessor_outside_its_batch() -> None:
+    """The fast path would pass on only the stamp of the first put."""
+    caller = Caller(MemoryNode())
+    items = stamped(opened(caller, b"{a}"), 2, b"{a}1", b"{a}2")
+    items[1].put.stamp.after = 1
+    assert ["", "SESSION_WINDOW"] == [result.error.reason for result in caller.batch(*items)]

@@ -276,3 +276,12 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
         respond(0)
         release_ready()
     assert admitted == effects
+
+
+def test_a_write_stays_overtaken_when_replies_come_out_of_order() -> None:
+    """The reply to the first write must not hide that the last one has taken effect."""
+    order = writing(3)
+    assert all(
+        order.on_reply(A, each) for each in (Reply(2, DONE.result), Reply(0, DONE.result), Reply(1, NotLeader("no")))
+    )
+    assert [] == order.take_ready()
