@@ -1,9 +1,19 @@
 """WATCH notices the changes that leave a key as it was, and no changes of other keys."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from raftcache.ids import ShardId
+from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.ids import Revision, ShardId
+from raftcache.shard.request import Request
+from raftcache.shard.watch.history import WatchHistory
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import OptimisticCommit, Put
+from raftcache.statemachine.tables.changes import ChangeList
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire
+from tests.framework.nodes.cluster import InProcessCluster, PendingRequest
+from tests.framework.statemachine.shard import Shard
 
 SHARD = ShardId(1)
 LATER = 1_800_000_000_000
@@ -76,3 +86,32 @@ def test_writes_that_are_not_applied_when_exec_runs_count(kind: str, commands: l
     assert not any(other.unread for other in others)
     servers.nodes.heal()
     assert expected == wire.replies(3)[-1]
+
+
+def test_a_history_that_is_cleared_vouches_for_no_followed_key() -> None:
+    """The changes that it could not keep may have created the key."""
+    history, changes = WatchHistory(Shard().machine), ChangeList()
+    history.follow(b"k")
+    changes.revisions, changes.lacks_records = [Revision(1)], True
+    history.add(changes)
+    assert history.may_have_put(0, {b"k": 0})
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("slot", "expected"), [(1, False), (2, True)])
+def test_an_unapplied_commit_in_parts_may_write_any_key_of_its_slot(slot: int, expected: bool) -> None:
+    """Its keys are in earlier log entries."""
+    view = Mock(watched_absent=[b"k"], slot=1, namespace=0, reader=Mock(may_have_put=lambda *_: False))
+    assert expected == BatchView.watches_hold(view, [Mock(OptimisticCommit, part_count=1, slot=slot, namespace=0)])
+
+
+def test_a_precondition_sees_the_earlier_writes_of_its_own_log_entry() -> None:
+    """They are neither applied nor proposed yet."""
+    nodes, put, check = InProcessCluster(1), Put(b"k", b"v"), Mock(return_value=True)
+    requests = [Request(token, put, slot_of(b"k"), 1 << 60, local_only=True) for token in range(2)]
+    requests[1].precondition = check
+    leader = nodes.lead()
+    for request in requests:
+        leader.engine.submit([request], PendingRequest(request))
+    nodes.run()
+    check.assert_called_once_with([put])
