@@ -184,11 +184,7 @@ class AsyncResumingStream(_ResumeState):
             self._choose_endpoint(), WATCH, self._core.routes.cluster, self._authorization
         )
         self._cancel = self._stream.cancel
-        try:
-            await self._stream.write(WatchRequest(create=self._create))
-        except asyncio.CancelledError:
-            self._drop()
-            raise
+        self._stream.write(WatchRequest(create=self._create))
 
 
 class SyncResumingStream(_ResumeState):

@@ -37,7 +37,6 @@ class AsyncMessageStream(Generic[Request, Response]):
     def __init__(self, stream: Http2ByteStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
         self._method = method
-        self.end = stream.end
         self.cancel = stream.cancel
 
     @property
@@ -45,9 +44,9 @@ class AsyncMessageStream(Generic[Request, Response]):
         """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
         return self._stream.failure
 
-    async def write(self, request: Request) -> bool:
-        """Sends a request, and waits until the next may be sent. Returns False if the stream has ended."""
-        return await self._stream.write(request.SerializeToString())
+    def write(self, request: Request) -> None:
+        """Queues a message, without waiting."""
+        self._stream.queue(request.SerializeToString())
 
     async def read(self) -> Response | None:
         """Waits for the next response, or returns None at the stream's end. A malformed one cancels the stream."""

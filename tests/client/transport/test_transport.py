@@ -729,11 +729,9 @@ async def test_responses_may_be_compressed(kind: Any) -> None:
 
 
 class Held(NamedTuple):
-    """A stream whose write of `request` waits for a window that the node does not open."""
+    """A stream whose request waits for a window that the node does not open."""
 
     stream: AsyncMessageStream[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse]
-    request: kv_pb2.PipelineRequest
-    writing: asyncio.Task[bool]
     peer: Peer
     theirs: Http2Stream
     """The stream at the node."""
@@ -748,41 +746,38 @@ async def held() -> AsyncIterator[Held]:
         if isinstance(event, HeadersReceived):
             opened.append(event.stream)
 
-    async with both(on_event) as pair, asyncio.TaskGroup() as group:
+    async with both(on_event) as pair:
         stream = await pair.transport.open_stream(pair.node.endpoint, PIPELINE, "")
         request = kv_pb2.PipelineRequest()
         request.operations.add().put.value = bytes(100_000)
-        writing = group.create_task(stream.write(request), name="write")
+        stream.write(request)
         await until(lambda: bool(opened) and opened[0].receive_window <= 0)
         (peer,) = pair.node.peers
-        yield Held(stream, request, writing, peer, opened[0])
+        yield Held(stream, peer, opened[0])
 
 
 async def test_a_stream_waits_for_a_node_that_does_not_read() -> None:
-    """A write on a stream returns only when the node's window has let its message leave."""
+    """The rest of a message leaves only when the node opens its window."""
     async with held() as found:
         stream, peer = found.stream, found.peer
-        assert not found.writing.done()
+        assert 0 == found.theirs.receive_window
         peer.http2.open_window(found.theirs, 1 << 20)
         peer.flush()
-        assert await found.writing
-        stream.end()
+        opened = found.theirs.receive_window
+        await until(lambda: found.theirs.receive_window < opened)
         peer.http2.sender.send_headers(found.theirs, HEAD + OK_TRAILERS, end=True)
         peer.flush()
         assert (None, None) == (await stream.read(), stream.failure)
-        assert not await stream.write(found.request)
 
 
-async def test_a_malformed_response_ends_the_stream_for_its_writer_too() -> None:
-    """A malformed response also wakes a writer that is waiting for the window."""
+async def test_a_malformed_response_ends_the_stream() -> None:
+    """The outcome of its request is then unknown."""
     async with held() as found:
         found.peer.http2.sender.send_headers(found.theirs, HEAD)
         found.peer.http2.sender.send_data(found.theirs, [frame_message(b"\xff")])
         found.peer.flush()
         assert await found.stream.read() is None
         assert WHO_KNOWS == outcome(found.stream.failure)
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            assert not await found.writing
 
 
 async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:

@@ -259,16 +259,13 @@ class BlockingStream(StreamState):
         if self._process_id != os.getpid():
             raise ClientClosed("this was opened before a fork, and belongs to the parent process")
         with self._changed:
-            self._wait_until(self.is_readable, seconds)
+            self._wait_until_readable(seconds)
             message = self.take()
             self._pool.update_call(self, self.extend_window)
             return message
 
     def cancel(self, why: str) -> None:
         self._change(lambda: StreamState.cancel(self, why))
-
-    def on_sent(self) -> None:
-        self._changed.notify_all()
 
     def on_readable(self) -> None:
         self._changed.notify_all()
@@ -278,17 +275,15 @@ class BlockingStream(StreamState):
         if self._process_id == os.getpid():
             self._pool.update_call(self, change)
 
-    def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
-        """Waits for `condition()`, with the pool's lock held. Raises: `TimeoutError` after `seconds`, if given."""
-        until_ns = None if seconds is None else self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
+    def _wait_until_readable(self, seconds: float) -> None:
+        """The caller holds the pool's lock. Raises: `TimeoutError` after `seconds`."""
+        until_ns = self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
         while True:
             if self.connection is None:
                 self._pool.check_waiting()
-            if condition():
+            if self.is_readable():
                 return
-            left = (
-                threading.TIMEOUT_MAX if until_ns is None else (until_ns - self._clock.monotonic_ns()) / NS_PER_SECOND
-            )
+            left = (until_ns - self._clock.monotonic_ns()) / NS_PER_SECOND
             if left <= 0:
                 raise TimeoutError
             self._changed.wait(min(left, WAITING_CHECK_SECONDS if self.connection is None else threading.TIMEOUT_MAX))

@@ -157,12 +157,7 @@ class ConnectionState:
         if data:
             self._last_written_stream_id = self.http2.last_stream_id
             self._unconfirmed_bytes += len(data)
-        if sender.taken:
-            reported, sender.taken = sender.taken, []
-            for stream in reported:
-                stream.chunks_taken = 0
-                if stream.call is not None and not stream.queue:
-                    stream.call.on_sent()
+        sender.taken.clear()  # Only a server acts on the progress of its streams.
         return data
 
     # --- Silence ------------------------------------------------------------------------------------------------------

@@ -137,9 +137,6 @@ class Exchange:
         if self.connection is not None:
             self.connection.abandon(self)
 
-    def on_sent(self) -> None:
-        """Tells the subclass that all of the call's queued bytes were handed to the socket."""
-
     def on_head(self, event: HeadersReceived) -> None:
         """Handles the response's headers. The event often contains the data and the trailers, too."""
         raise NotImplementedError

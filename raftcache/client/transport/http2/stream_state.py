@@ -1,8 +1,7 @@
 """The state of one bidirectional gRPC stream over HTTP/2, without I/O. `asyncio_stream` and `blocking_transport` add
 the waiting.
 
-Both directions have backpressure: a writer can wait until its message is sent, and the node stops sending while
-`UNREAD_BYTES_MAX` are unread.
+The node stops sending while `UNREAD_BYTES_MAX` are unread. Writers never wait, so they must bound what they queue.
 """
 
 from __future__ import annotations
@@ -65,10 +64,6 @@ class StreamState(Exchange):
             self.connection.http2.sender.send_data(self.stream, [frame_message(message)])
             self.connection.schedule_write()
 
-    def is_drained(self) -> bool:
-        """Returns whether all queued messages have been sent, or the stream has ended."""
-        return self.done or (self.stream is not None and not self.stream.queue)
-
     def end(self) -> None:
         """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         if self.done or self._ending:
@@ -118,13 +113,11 @@ class StreamState(Exchange):
             sender.send_data(stream, early)
         if self._ending:
             sender.end(stream, ())
-        self.on_sent()
 
     def settle(self, outcome: CallOutcome) -> None:
         self.failure = outcome if isinstance(outcome, CallFailure) else None
         self._ended = True
         self.on_readable()
-        self.on_sent()
 
     def on_head(self, event: HeadersReceived) -> None:
         head = self.parse_head(event.headers)
