@@ -214,7 +214,7 @@ class NodeProcess:
                         handler.node = self._build_node(entry, data, node_files, network, scheduler, telemetry)
                         _report_start(data, entry, telemetry.observer)
                         tasks.create_task(self._quarantine_gc.run(handler.node, self._stopping), name="quarantine gc")
-                        tasks.create_task(self._replicate_events(), name="event replication")
+                        tasks.create_task(self._tick_events(), name="event replication")
                         await self._serve_cluster(handler.node, network, peer, telemetry)
                     finally:
                         await network.aclose()
@@ -344,7 +344,7 @@ class NodeProcess:
         since |= {code: confirmed_ms for code in problems.values() if code.startswith("auth_table_")}
         return ProcessFindings(problems, notices, since)
 
-    async def _replicate_events(self) -> None:
+    async def _tick_events(self) -> None:
         """Reports outages and replicates events once a second, until the node stops."""
         while not self._stopping.is_set():
             self._outages.tick()

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -11,9 +11,6 @@ from click.core import ParameterSource
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, format_timestamp, note, output_option, show
 from raftcache.clock import SystemClock
-
-if TYPE_CHECKING:
-    pass
 
 KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
 KEY_MISMATCH_HINT = (

@@ -186,7 +186,7 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         if flags & SLIDING:
             entry.sliding_ms = lifetime[2]
     if flags & TOUCHED:
-        end = _lifetime_end(flags)
+        end = _fixed_fields_end(flags)
         entry.touch_revision = u32_at(record, end - 8) << 32 | u32_at(record, end - 4)
     if flags & COLLECTION:
         if not entry.value or not 0 < entry.value[0] < len(VALUE_TYPES):
@@ -197,12 +197,12 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
 
 def value_offset(record: bytes) -> int:
     """Returns the offset at which the value begins in the stored record of a key."""
-    at = _lifetime_end(record[1])
+    at = _fixed_fields_end(record[1])
     return at + KEY_LENGTH_BYTES + long_key_bytes(record) if record[1] & LONG_KEY else at
 
 
-def _lifetime_end(flags: int) -> int:
-    """Returns the offset in a key's record after the fixed head and, if `flags` has them, the lease and TTL fields."""
+def _fixed_fields_end(flags: int) -> int:
+    """Returns the offset in a key's record after the head and, by `flags`, the lifetime and the touch revision."""
     return (
         _HEAD_BYTES
         + (16 if flags & HAS_LIFETIME else 0)
@@ -217,20 +217,20 @@ def encode_long_key(key: bytes) -> bytes:
 
 
 def long_key_bytes(record: bytes) -> int:
-    at = _lifetime_end(record[1])
+    at = _fixed_fields_end(record[1])
     return int.from_bytes(record[at : at + KEY_LENGTH_BYTES], "big")
 
 
 def long_key_of(record: bytes) -> bytes:
     """Returns the whole key in a record with the flag `LONG_KEY`."""
-    return record[_lifetime_end(record[1]) + KEY_LENGTH_BYTES : value_offset(record)]
+    return record[_fixed_fields_end(record[1]) + KEY_LENGTH_BYTES : value_offset(record)]
 
 
 def verify_record(record_key: bytes, record: bytes) -> int:
     """Like `decode_record`, but returns only the revision of the key's last write."""
     if len(record) >= RECORD_BYTES_MIN and record[0] == RECORD_VERSION and is_sealed(record_key, record):
         flags = record[1]
-        if not flags or (flags & ~TOUCHED in _LIFETIMES and len(record) >= _lifetime_end(flags) + HASH_BYTES):
+        if not flags or (flags & ~TOUCHED in _LIFETIMES and len(record) >= _fixed_fields_end(flags) + HASH_BYTES):
             return mod_revision_of(record)
     return decode_record(record_key, record).mod_revision
 

@@ -41,7 +41,7 @@ class WriteSet:
         """The keys in `collections` that only lose expired fields, or None if there are none."""
         self.touches = False
         """Whether the command sets or removes the TTL of a key. It then takes a revision, so that watches can report it."""
-        self._touched: set[bytes] | None = None
+        self._touched_keys: set[bytes] | None = None
         self._notes: dict[bytes, bytes] | None = None
         self._pages: list[tuple[bytes, bytes]] = []
         """The key and the new content of each page of a collection that is written."""
@@ -183,8 +183,8 @@ class WriteSet:
 
     def touch(self, key: bytes) -> None:
         """Marks the new lifetime of `key` as a client's change, as opposed to a renewal."""
-        self._touched = self._touched or set()
-        self._touched.add(key)
+        self._touched_keys = self._touched_keys or set()
+        self._touched_keys.add(key)
         self.touches = True
 
     def _count_value_bytes(self, value: bytes) -> None:
@@ -225,7 +225,9 @@ class WriteSet:
                 deleter.free(prefix, numbers)
         for key, lifetime in lifetimes.items():
             if key not in writes:
-                kind = ChangeKind.TOUCHED if self._touched and key in self._touched else ChangeKind.TTL_CHANGED
+                kind = (
+                    ChangeKind.TOUCHED if self._touched_keys and key in self._touched_keys else ChangeKind.TTL_CHANGED
+                )
                 self._keys.set_lifetime(key, self._namespace, lifetime, kind)
         self._keys.notes = None
         if self._notes is not None and self.touches:
