@@ -118,7 +118,7 @@ def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: b
 
 
 def _can_replace(own: Role, *, saved: Role) -> bool:
-    """Returns whether `own` has the rights of `saved`, and no others. It may lack those that `_with_implied_flush` adds."""
+    """Returns whether `own` has exactly the rights of `saved`, except that it may lack rights to flush."""
     flushes = Role(tuple(grant for grant in saved.keys if grant.access is Access.FLUSH))
     return own.minus(saved) == saved.minus(own).minus(flushes) == Role()
 

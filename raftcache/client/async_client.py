@@ -97,7 +97,7 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "AsyncPipeline":
         """Returns an `AsyncPipeline`, which keeps up to `window` operations in flight, for an `async with` block.
-        `timeout` applies to each operation.
+        `timeout` applies to each operation, and begins when its turn comes.
         """
         from raftcache.client.pipelines import AsyncPipeline
 

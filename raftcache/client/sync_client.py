@@ -96,7 +96,7 @@ class Client(SyncMethods, ConfiguredClient):
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
         """Returns a `Pipeline`, which keeps up to `window` operations in flight, for a `with` block. `timeout` applies
-        to each operation.
+        to each operation, and begins when its turn comes.
         """
         from raftcache.client.pipelines import Pipeline
 

@@ -133,8 +133,8 @@ class Gateway:
             self.on_event("call_too_large", reason=found[0], command=command, user=user, namespace=namespace)
 
     def report_removal(self, event: str, login: Login, *, command: str, namespace: str, began_ms: int) -> None:
-        """Records the `event` that a client has flushed, dropped or replaced a namespace, or may have done so. Its keys
-        must still have been there at the Unix time `began_ms`.
+        """Records the `event` that a client has flushed, dropped or replaced a namespace, or may have done so.
+        `began_ms` is a Unix time before the keys were removed, which the event offers for `backup restore --before`.
         """
         if self.on_event is not None:
             began = datetime.fromtimestamp(began_ms / 1000, UTC).isoformat(timespec="milliseconds")

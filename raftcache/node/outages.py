@@ -1,4 +1,4 @@
-"""Reports when another member goes down, and when it is back. Nothing but operators depends on these events."""
+"""Reports when another member goes down, and when it is back. These events are only for operators."""
 
 from raftcache.ids import NodeId
 from raftcache.node.node import Node

@@ -409,7 +409,7 @@ class EntryApplier:
         if session is None and not has_new_tokens:
             singles: list[Result] = []
             commands = run.commands()
-            # If the namespace refuses them all, they keep that one reason.
+            # Predecessors could hide the namespace's refusal behind another reason.
             if table.namespaces.refusal(run.namespace, self.namespaces_epoch) is None:
                 _set_predecessors(commands)
             yield from self.apply(commands, index, position, singles)

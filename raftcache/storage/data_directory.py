@@ -76,8 +76,7 @@ REPLICAS = "replicas"
 DATA_FORMAT = 17
 """The format of a data directory as a whole. It tells the directories of 0.4 and earlier apart, which are refused.
 
-It stays as release 0.5.0 has it: each start writes it, so a higher one would prevent a rollback. A new format waits for a
-feature level instead.
+Never raise it: each start writes it, so that would prevent a rollback. A new format waits for a feature level instead.
 """
 
 PID_BYTES_MAX = 32

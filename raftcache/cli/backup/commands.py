@@ -281,7 +281,7 @@ def expect(interval: int, target: Target, output: str) -> None:
 @key_file_options
 @output_option
 def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -> None:
-    """List the backups in a location, with their keys.
+    """List the backups in a location, with their numbers of keys.
 
     Reads only their manifests, and needs no cluster.
 

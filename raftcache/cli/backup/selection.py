@@ -88,8 +88,8 @@ class BackupSelector:
         return sorted(found, key=lambda each: each.manifest.started_ms, reverse=True), mismatches
 
     def _pass_over(self, mismatches: list[BackupKeyMismatch], *, newest_ms: int) -> None:
-        """Raises the error of a backup that would be chosen by the time that it claims. A false claim achieves no more
-        than deleting the backup would.
+        """Raises the error of a backup that the key file cannot read, if it would be chosen by its start time. That time
+        is not authenticated, but whoever can forge it can also delete the backup.
 
         Without a key file, an encrypted backup is never passed over: the user may have forgotten the key, and would get
         a plain backup that anybody may have written.

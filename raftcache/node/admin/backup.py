@@ -145,7 +145,7 @@ class BackupAdmin:
         """Updates the backup status in the cluster metadata.
 
         `age_ms` says how long ago a successful backup began. `interval_ms` says how often backups are expected; 0 means
-        never. `undeleted` counts old backups that are left. An argument of None changes nothing.
+        never. `undeleted` counts old backups that the store refused to delete. An argument of None changes nothing.
 
         Raises: `InvalidRequest` for a bad interval; `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """

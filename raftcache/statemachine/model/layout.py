@@ -46,7 +46,7 @@ TABLE_IDEMPOTENCY = b"W"
 DEFAULT_NAMESPACE: Final = 0
 """The number of the default namespace in a new cluster. A restore in place gives that name another number."""
 SYSTEM_NAMESPACE: Final = 1
-"""The namespace of the cluster metadata, which only nodes can access. It is the only namespace without slots."""
+"""The namespace of the cluster metadata and of read barriers. Only nodes can access it, and only it has no slots."""
 FIRST_NAMED_NAMESPACE: Final = 16
 """Namespaces that users create are numbered from here. Lower numbers are the default and the internal namespaces."""
 

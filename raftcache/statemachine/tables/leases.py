@@ -11,8 +11,8 @@ Rules of this file:
   in its id. A shard split must therefore carry the revision over, and a claim skips the revisions up to
   `QuotaAllocation.token_floor`, because the name of its namespace may have led to another shard before.
 - A lease belongs to the user to whom it was granted. For a request that may not use it, it does not exist.
-- A lock ends when its namespace is dropped or renamed. Other leases of that namespace can no longer be renewed, so
-  that their holders learn that the keys are gone.
+- A lock ends when its namespace is flushed, dropped or renamed. Other leases of that namespace can no longer be renewed,
+  so that their holders learn that the keys are gone.
 - A fence is kept for each slot and lock, because tokens from different shards are not comparable.
 - Only `grant` and `expire` take revisions. All other functions change records at the revision of the calling command.
 """

@@ -7,7 +7,7 @@
 In an encrypted backup, the manifest is in an envelope, and the other files are age files whose names end in `.age`.
 
 Rules of this file:
-- With a key file, only backups of its keys are read, resumed or deleted. The store never decides whether to authenticate.
+- With a key file, only backups of its keys are read, resumed or deleted. So a plain backup cannot pass for one of them.
 - A backup keeps the key with which it was begun.
 - A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
   moment, and resume after the last part of each shard.

@@ -25,7 +25,7 @@ from raftcache.errors import ConfigError, Corruption
 from raftcache.storage.fs.disk import OsDisk
 
 KEY_FILE_BYTES_MAX = 1 << 20
-"""The largest key file. It has room for thousands of rotations, and ends the reading of a wrong file."""
+"""The largest key file. It has room for thousands of rotations."""
 _HMAC_PURPOSE = b"raftcache backup manifest v1"
 
 

@@ -59,7 +59,7 @@ class _ConcurrentRequests:
         raise NotImplementedError
 
     def take_overtaken(self) -> list[Reply]:
-        """Returns the replies that `accept` has rejected, and that later ones have made final. None may be in flight."""
+        """Returns the refusals that are final because a later write may have taken effect. All replies must be in."""
         return []
 
 
@@ -154,7 +154,7 @@ class _SlotQueue:
     repeated_reads: int = 0
     """About how many repeated reads have no final reply yet. While there are any, a repeat shrinks `read_window`."""
     has_leader: bool = True
-    """False from when a lone request has found no leader until the next result. Repeats would only delay errors then."""
+    """Whether a leader is assumed. If a lone request finds none, refusals are final until the next result."""
 
 
 class SlotSequencer:

@@ -63,8 +63,8 @@ def watch_calls(keys: list[bytes], *, pinned: bool) -> list[CommandCall]:
 
 
 def _with_current_revisions(client: RedisClient, watched: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Advances the tags of absent keys as far as this node's replica knows them to be unchanged. It has followed them
-    since it served their WATCH, while the leader's history may not reach back so far.
+    """Returns `watched` with each `AbsenceTag` advanced to the local replica's revision, if that replica's history shows
+    that the keys have stayed absent. The leader's history may not reach back to the WATCH.
     """
     tags = {key: AbsenceTag.parse(tag) for key, tag in watched.items() if AbsenceTag.matches(tag)}
     namespaces, engine = {tag.namespace for tag in tags.values()}, client.env.node.engine

@@ -380,7 +380,7 @@ class ClientAccess:
         return PermissionDenied(f"{redis_words}: {error.message}")
 
     def report_removal(self, event: str, command: str, namespaces: list[str], began_ms: int = 0) -> None:
-        """Calls `Gateway.report_removal` for each namespace. Without `began_ms`, their keys must still be there."""
+        """Calls `Gateway.report_removal` for each namespace. `began_ms` defaults to now."""
         gateway, login = self._env.gateway, self._connection.login
         began_ms = began_ms or gateway.clock.wall_ms()
         for name in namespaces:
