@@ -249,7 +249,8 @@ function jobs({ jobs: all }) {
       row(html("span", {}, small(`#${job.id} `), job.what), html("small", { class: job.state }, job.state)),
       job.ended_ms ? "" : bar(job.done / (job.total || 1)),
       small(prose(joined(
-        moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && `${job.done} of ${job.total}`, job.reason, job.note)))));
+        moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && `${job.done} of ${job.total}`, job.reason,
+        job.note && ["queued", "running"].includes(job.state) ? `waits for ${job.note}` : job.note)))));
 }
 
 const sources = (cluster) =>
