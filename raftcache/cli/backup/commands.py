@@ -376,7 +376,7 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
 )
 @click.option("--into", metavar="NAME", help="Restore the namespace under this name instead.")
 @click.option("--quick", is_flag=True, help="Verify only the files that those namespaces need, while they are read.")
-@click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens. It opens no closed backup.")
+@click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens, even with access control on.")
 @click.option(
     "--allow-empty", is_flag=True, help="Restore a whole backup that has no keys, for its users and settings."
 )
