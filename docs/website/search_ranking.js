@@ -16,6 +16,9 @@ const SYNONYMS = [
   [/\b(downgrade|roll ?back)\b/, "release go back"],
   [/\bmigrat\w+/, "coming"],
   [/\bssl\b/, "tls"],
+  [/\bupgrade policy\b/, "compatibility releases"],
+  [/\bnetwork policy\b/, "limit who can connect"],
+  [/\bretention\b/, "backups kept"],
 ];
 // `both` is for a heading on a page whose questions match too.
 const SCORES = { name: 1000, partOfName: 500, heading: 100, question: 120, wholeHeading: 30, title: 15, both: 5, operating: 35, using: 20 };
