@@ -116,8 +116,8 @@ backup:
   every: 24h
   # The time of day in UTC, as in "03:00".
   at: ""
-  # A backup stays if it is one of the newest `keep`, or the last one of so many hours, days or weeks. If all four are 0,
-  # keep and keepDaily are 7.
+  # A backup stays if it is one of the newest `keep`, or the last one of so many hours, days or weeks.
+  # If all four are 0, keep and keepDaily are 7.
   keep: 0
   keepHourly: 0
   keepDaily: 0

@@ -25,7 +25,7 @@ from tests.framework.processes.cluster import Cluster
 COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "init": ("--peers {peer} --shards 1", ExitCode.OK),
     "backup save": ("{directory}/backups", ExitCode.OK),
-    "backup restore": ("{directory}/backups", ExitCode.OK),
+    "backup restore": ("{directory}/backups --allow-empty", ExitCode.OK),
     "backup schedule": ("{directory}/scheduled", ExitCode.OK),
     "backup expect": ("never", ExitCode.OK),
     "put": ("k v", ExitCode.OK),

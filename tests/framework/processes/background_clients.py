@@ -18,6 +18,7 @@ from typing import Self
 import grpc
 
 import raftcache
+from raftcache.client.model.options import DEFAULT_TIMEOUT_SECONDS
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.nodejs import NODE
@@ -83,7 +84,7 @@ class BackgroundClient:
 class PutClient(BackgroundClient):
     """Puts keys from several threads through one `raftcache.Client` with all endpoints and default settings."""
 
-    def __init__(self, cluster: Cluster, *, threads: int = 2, timeout: float | None = None) -> None:
+    def __init__(self, cluster: Cluster, *, threads: int = 2, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         super().__init__(threads, "put")
         self._client = raftcache.Client(cluster.endpoints, timeout=timeout)
 

@@ -186,7 +186,14 @@ def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
     """`keyword` cuts an argument first. Beside it, only the names of commands and types are converted."""
     sources = sorted(Path(limits.__file__).parents[1].rglob("*.py"))
     converted = {found for path in sources for found in re.findall(r"([\w.\[\]:]+)\.upper\(\)", path.read_text())}
-    assert {"argument[:128]", "command.name", "parent.name", "self.name", "ValueType[first.type"} == converted
+    assert {
+        "argument[:128]",
+        "command.name",
+        "options.name",
+        "parent.name",
+        "self.name",
+        "ValueType[first.type",
+    } == converted
 
 
 def test_a_large_argument_is_copied_once() -> None:
