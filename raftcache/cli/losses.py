@@ -26,7 +26,7 @@ def of_drop(namespace: admin_pb2.Namespace) -> str:
 
 def of_replacement(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning that says how much data a restore in place takes away from the clients of `namespace`."""
-    return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; those are kept under another name"
+    return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; those are kept under another name, and its locks end"
 
 
 def may_hold_keys(namespace: admin_pb2.Namespace) -> bool:

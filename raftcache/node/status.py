@@ -13,6 +13,7 @@ from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
+from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MIB
@@ -238,6 +239,12 @@ def disk_used_bytes(engine: Engine) -> int:
             )
             total += state.state_copies.draft_bytes()
     return total
+
+
+def disk_room_bytes(env: Env, engine: Engine) -> int:
+    """Estimates the bytes of new keys that fit: the free space, and that of the databases without their live keys."""
+    live = sum(each.machine.namespaces.total_usage().record_bytes for each in engine.replicas.values() if each.machine)
+    return usable_bytes(env) + max(0, disk_used_bytes(engine) - engine.wal.log_bytes - live)
 
 
 def _hot_slot(engine: Engine) -> int | None:

@@ -712,6 +712,7 @@ class NodeRates(_message.Message):
     FSYNC_P99_MS_FIELD_NUMBER: _builtins.int
     CPU_CORES_FIELD_NUMBER: _builtins.int
     CONNECTIONS_FIELD_NUMBER: _builtins.int
+    DISK_ROOM_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.int
     """The node's id."""
     operations_per_second: _builtins.float
@@ -728,6 +729,8 @@ class NodeRates(_message.Message):
     """Its CPU use; 1 = one whole core."""
     connections: _builtins.int
     """The number of its clients' connections."""
+    disk_room_bytes: _builtins.int
+    """An estimate of the bytes of new keys that fit on its disk, including the space of deleted and flushed keys."""
     def __init__(
         self,
         *,
@@ -739,10 +742,11 @@ class NodeRates(_message.Message):
         fsync_p99_ms: _builtins.float | None = ...,
         cpu_cores: _builtins.float = ...,
         connections: _builtins.int = ...,
+        disk_room_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms", "_request_p50_ms", b"_request_p50_ms", "_request_p99_ms", b"_request_p99_ms", "fsync_p99_ms", b"fsync_p99_ms", "request_p50_ms", b"request_p50_ms", "request_p99_ms", b"request_p99_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms", "_request_p50_ms", b"_request_p50_ms", "_request_p99_ms", b"_request_p99_ms", "connections", b"connections", "cpu_cores", b"cpu_cores", "errors_per_second", b"errors_per_second", "fsync_p99_ms", b"fsync_p99_ms", "node", b"node", "operations_per_second", b"operations_per_second", "request_p50_ms", b"request_p50_ms", "request_p99_ms", b"request_p99_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms", "_request_p50_ms", b"_request_p50_ms", "_request_p99_ms", b"_request_p99_ms", "connections", b"connections", "cpu_cores", b"cpu_cores", "disk_room_bytes", b"disk_room_bytes", "errors_per_second", b"errors_per_second", "fsync_p99_ms", b"fsync_p99_ms", "node", b"node", "operations_per_second", b"operations_per_second", "request_p50_ms", b"request_p50_ms", "request_p99_ms", b"request_p99_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__fsync_p99_ms: _TypeAlias = _typing.Literal["fsync_p99_ms"]  # noqa: Y015
     _WhichOneofArgType__fsync_p99_ms: _TypeAlias = _typing.Literal["_fsync_p99_ms", b"_fsync_p99_ms"]  # noqa: Y015

@@ -14,7 +14,7 @@ import click
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import MINUTE_MS, YEAR_MS
 from raftcache.cli.backup.interval import report_interval
-from raftcache.cli.backup.keys import KEY_MISMATCH_HINT, key_file_options, keygen
+from raftcache.cli.backup.keys import PLAIN_BACKUP_HINT, WRONG_KEY_HINT, key_file_options, keygen
 from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -78,24 +78,25 @@ def _interval_ms(text: str) -> int:
     return interval_ms
 
 
-def _past_time_ms(text: str) -> int:
-    """Parses a time in ISO 8601, or a duration before now, into milliseconds since 1970. Raises: `BadParameter`."""
-    now_ms, advice = (
-        SystemClock().wall_ms(),
-        "write 2027-01-31T14:05:00Z, 2027-01-31T15:05+01:00, or 20m for 20 minutes ago",
-    )
+def _past_time(text: str) -> tuple[int, bool]:
+    """Parses a time in ISO 8601, or an age. Returns milliseconds since 1970, and whether the text was an exact time.
+
+    Raises: `BadParameter`.
+    """
+    now_ms = SystemClock().wall_ms()
+    advice = "write 2027-01-31T14:05:00Z, 2027-01-31T15:05+01:00, or 20m for 20 minutes ago"
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
         if not 0 < (age_ms := parse_seconds(text) * 1000) < now_ms:
             raise click.BadParameter(f"{text!r} is not a time; {advice}") from None
-        return now_ms - round(age_ms)
+        return now_ms - round(age_ms), False
     if moment.tzinfo is None:
         raise click.BadParameter(f"{text!r} has no time zone; {advice}")
     # A minute allows for a node whose clock is ahead.
     if not 0 <= (time_ms := round(moment.timestamp() * 1000)) <= now_ms + MINUTE_MS:
         raise click.BadParameter(f"{text!r} is not between 1970 and now, {format_timestamp(now_ms, 'seconds')}")
-    return time_ms
+    return time_ms, True
 
 
 def _retention_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -288,24 +289,22 @@ def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -
     \b
     raftcache backup list ./backups
     """
-    from raftcache.storage.backup.archive import ArchivePermissionError, BackupArchive, BackupKeyMismatch
+    from raftcache.storage.backup.archive import BackupArchive, BackupKeyMismatch, read_manifests
 
     if "://" not in location and not os.path.exists(os.path.expanduser(location)):
         raise CliError(f"the directory {location} does not exist, or is out of reach", code=ExitCode.NOT_FOUND)
-    documents: list[Document] = []
     with _translate_archive_errors():
-        for archive in BackupArchive.all_in(location, key_file):
-            try:
-                manifest = archive.manifest()
-            except BackupKeyMismatch as error:
-                state = "needs-key" if error.key_id else "unauthenticated"
-                started, key_id = format_timestamp(error.started_ms, "seconds"), error.key_id or None
-                documents.append({"name": archive.name, "state": state, "started": started, "key_id": key_id})
-            except (RaftCacheError, ArchivePermissionError) as error:
-                note(str(error))
-                documents.append({"name": archive.name, "state": "unreadable"})
-            else:
-                documents.append(_backup_document(archive, manifest))
+        found, errors = read_manifests(BackupArchive.all_in(location, key_file))
+    documents = [_backup_document(*each) for each in found]
+    for name, error in errors.items():
+        if isinstance(error, BackupKeyMismatch):
+            state = "needs-key" if error.key_id else "unauthenticated"
+            started = format_timestamp(error.started_ms, "seconds")
+            documents.append({"name": name, "state": state, "started": started, "key_id": error.key_id or None})
+        else:
+            note(str(error))
+            documents.append({"name": name, "state": "unreadable"})
+    documents.sort(key=lambda each: each["name"])
     if output == JSON:
         write_json("backups", {"backups": documents})
     elif documents:
@@ -370,12 +369,13 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
 )
 @click.option(
     "--before",
-    type=_past_time_ms,
+    type=_past_time,
     metavar="TIME",
     help="Take the last backup from before this time: 2027-01-31T14:05:00Z, or 20m for 20 minutes ago.",
 )
 @click.option("--into", metavar="NAME", help="Restore the namespace under this name instead.")
 @click.option("--quick", is_flag=True, help="Verify only the files that those namespaces need, while they are read.")
+@click.option("--force", is_flag=True, help="Restore those namespaces even if the nodes seem to lack disk space.")
 @click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens, even with access control on.")
 @click.option(
     "--allow-empty", is_flag=True, help="Restore a whole backup that has no keys, for its users and settings."
@@ -391,9 +391,10 @@ def restore(
     name: str | None,
     key_file: "BackupKeyFile | None",
     patterns: tuple[str, ...],
-    before: int | None,
+    before: tuple[int, bool] | None,
     into: str | None,
     quick: bool,
+    force: bool,
     without_users: bool,
     allow_empty: bool,
     rate: int,
@@ -428,20 +429,22 @@ def restore(
         raise click.UsageError("give either NAME or --before")
     if patterns and allow_empty:
         raise click.UsageError("--allow-empty is for a whole backup; `raftcache del --all` empties a namespace")
-    if not patterns and (into is not None or quick):
-        raise click.UsageError("--into and --quick need --namespace, which says what to restore")
+    if not patterns and (into is not None or quick or force):
+        raise click.UsageError("--into, --quick and --force need --namespace, which says what to restore")
     with interrupt_on_termination(), _translate_archive_errors():
         cluster = 0
         if patterns:
             with AdminClient(target) as admin, suppress(PermissionDenied):
                 cluster = admin.cluster().cluster
-        selector = BackupSelector(location, name, key_file, before)
-        archive = selector.select_for_restore(cluster, partial(matches, patterns or ["*"]), strict=bool(patterns))
+        before_ms, is_exact = before or (None, False)
+        archive = BackupSelector(location, name, key_file, before_ms).select_for_restore(
+            cluster, partial(matches, patterns or ["*"]), strict=bool(patterns) and not is_exact
+        )
         if not patterns:
             _restore_cluster(archive, target, output, with_users=not without_users, allow_empty=allow_empty, rate=rate)
             return
         restorer = NamespaceRestorer(archive, target, yes=yes, bytes_per_second=rate)
-        planned = restorer.plan(patterns, into)
+        planned = restorer.plan(patterns, into, check_space=not force)
         if not quick:
             verify_files(archive, restorer.manifest)
         _print_restored(archive, (restorer.restore(saved, name) for name, saved in planned.items()), output)
@@ -473,14 +476,13 @@ def _print_restored(archive: "BackupArchive", outcomes: Iterator["RestoredNamesp
             f"is restored, with {plural(each.keys, 'key')}" if each.keys else "is unchanged, for lack of saved keys"
         )
         note(f"{each.namespace} {outcome}; {each.expired:,} had expired")
-        if each.replaced:
-            note(
-                f"its replaced keys are in {each.replaced}; once all is well: raftcache namespace drop {each.replaced}"
-            )
+        if old := each.replaced_namespace:
+            note(f"its replaced keys are in {old}; once all is well: raftcache namespace drop {old}")
         restored.append(each)
     if not (keys := sum(each.keys for each in restored)):
         raise CliError(f"{archive.url} has no key to restore; nothing was changed", code=ExitCode.NOT_FOUND)
-    document = {"name": archive.name, "keys": keys, "namespaces": list(map(asdict, restored))}
+    namespaces = [asdict(each) | {"keys": str(each.keys), "expired": str(each.expired)} for each in restored]
+    document = {"name": archive.name, "keys": str(keys), "namespaces": namespaces}
     show(output, "namespace-restore", document, f"restored {plural(keys, 'key')} of {archive.url}")
 
 
@@ -492,7 +494,8 @@ def _translate_archive_errors() -> Iterator[None]:
     try:
         yield
     except BackupKeyMismatch as error:
-        raise CliError(str(error), code=ExitCode.PERMISSION, hint=KEY_MISMATCH_HINT) from error
+        hint = WRONG_KEY_HINT if error.key_id else PLAIN_BACKUP_HINT
+        raise CliError(str(error), code=ExitCode.PERMISSION, hint=hint) from error
     except ArchiveError as error:
         raise CliError(str(error), hint="`raftcache help backup` says what a location needs") from error
     except Corruption as error:

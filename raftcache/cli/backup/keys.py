@@ -1,6 +1,7 @@
 """The options that name the key file of encrypted backups, and `raftcache backup keygen`, which writes such a file."""
 
 import functools
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,10 +14,10 @@ from raftcache.cli.toolkit.output import JSON, format_timestamp, note, output_op
 from raftcache.clock import SystemClock
 
 KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
-KEY_MISMATCH_HINT = (
-    f"--key-file or {KEY_FILE_VARIABLE} names the key file, and `raftcache backup list` shows each backup's key\n"
-    "--no-key reads a plain backup: use it only for one that you know was saved without a key"
+WRONG_KEY_HINT = (
+    f"--key-file or {KEY_FILE_VARIABLE} names the key file, and `raftcache backup list` shows each backup's key"
 )
+PLAIN_BACKUP_HINT = "--no-key reads a plain backup: use it only for one that you know was saved without a key"
 
 
 def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -36,6 +37,8 @@ def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
         if no_key and click.get_current_context().get_parameter_source("key_file") is ParameterSource.COMMANDLINE:
             raise click.UsageError("Give either --key-file or --no-key.")
         if no_key or key_file is None:
+            if not no_key and KEY_FILE_VARIABLE in os.environ:
+                note(f"{KEY_FILE_VARIABLE} is empty, so backups are neither encrypted nor authenticated")
             return function(*args, key_file=None, **options)
         # An error about a missing file would print the secret.
         if not key_file or "AGE-SECRET-KEY-" in key_file:

@@ -11,10 +11,10 @@ Rules of this file:
 - A write to a collection cannot be repeated safely. So if a node fails during one, the restore starts again.
 """
 
-import math
 import re
+import threading
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
@@ -23,14 +23,14 @@ from typing import NoReturn
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
 from raftcache.cli import losses
-from raftcache.cli.backup.restore import change_namespace, complete_manifest, saved_settings
+from raftcache.cli.backup.restore import THREADS, change_namespace, complete_manifest, saved_settings
 from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import as_document, note, plural, printable
+from raftcache.cli.toolkit.output import as_document, format_bytes, note, plural, printable
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.importer import ClusterClock
@@ -39,8 +39,8 @@ from raftcache.cli.transfer.temporary_namespace import create_temporary_namespac
 from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.sync_client import Client
-from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.errors import NamespaceNotFound, OutcomeUnknown, PermissionDenied, RaftCacheError, Unavailable
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
@@ -59,7 +59,7 @@ class RestoredNamespace:
     namespace: str
     keys: int
     expired: int
-    replaced: str | None = None
+    replaced_namespace: str | None = None
     """The namespace that now holds the replaced keys, if there were any."""
 
 
@@ -83,7 +83,7 @@ class NamespaceRestorer:
         self._bytes_per_second = bytes_per_second
         self._confirmed: set[str] = set()
 
-    def plan(self, patterns: Sequence[str], into: str | None) -> dict[str, Namespace]:
+    def plan(self, patterns: Sequence[str], into: str | None, *, check_space: bool) -> dict[str, Namespace]:
         """Returns the saved namespaces that `patterns` select, by the names that they will get, once the user agrees."""
         counts = self.manifest.key_counts()
         with_keys = [each for each in self.manifest.namespaces if counts is None or counts[each.name]]
@@ -101,6 +101,12 @@ class NamespaceRestorer:
         planned = {into or each.name: each for each in wanted}
         with AdminClient(self._target) as admin:
             existing = _existing(admin)
+            _check_rights(admin, planned)
+            if check_space:
+                self._check_space(admin, wanted)
+        named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
+        if skipped := sorted(named - {each.name for each in wanted}):
+            note(f"skipping {', '.join(skipped)}: without saved keys, or left by a restore or a conversion")
         for name, saved in planned.items():
             if counts is not None:
                 note(f"it has {plural(counts[saved.name], 'key')} for {name}")
@@ -109,6 +115,28 @@ class NamespaceRestorer:
                 note(f"{name} keeps its present settings; the backup has {described}")
         self._confirm([existing[name] for name in planned if name in existing])
         return planned
+
+    def _check_space(self, admin: AdminClient, wanted: list[Namespace]) -> None:
+        """Refuses a restore that would fill a disk, because clients would get errors and caches would be evicted."""
+        try:
+            cluster, load = admin.with_retries(admin.cluster), admin.call_with_retries(admin_pb2.GetLoadRequest())
+        except PermissionDenied:
+            note("the nodes' disk space is not checked, because that needs the right to monitor")
+            return
+        room = {each.node: each.disk_room_bytes for each in load.nodes}
+        for node in cluster.nodes:
+            own = [shard for shard in cluster.shards if any(each.node == node.node for each in shard.replicas)]
+            share = sum(span.hi - span.lo for shard in own for span in shard.ranges) / SLOT_COUNT
+            sizes = [(self.manifest.used_bytes(each), is_pinned(each.number)) for each in wanted]
+            # A pinned namespace may be placed on any shard.
+            needed = int(max(share * sum(size for size, _ in sizes), *(size * pinned for size, pinned in sizes)))
+            if share and needed > room.get(node.node, needed):
+                raise CliError(
+                    f"the restore needs about {format_bytes(needed)} on {node.name}, which has room for "
+                    f"{format_bytes(room[node.node])}; nothing was changed",
+                    code=ExitCode.PRECONDITION,
+                    hint="add disk space, or drop what you do not need; --force tries it, and may evict caches",
+                )
 
     def restore(self, saved: Namespace, name: str) -> RestoredNamespace:
         """Gives the namespace `name` the keys of `saved`, and no others."""
@@ -122,18 +150,20 @@ class NamespaceRestorer:
                 )
                 cleanup.callback(drop_temporary_namespace, admin, temporary)
                 try:
-                    restored = RestoredNamespace(name, *self._write_keys(admin, saved, temporary))
-                except OUTAGE_ERRORS as error:
+                    restored = RestoredNamespace(name, *self._write_keys(saved, temporary))
+                except (*OUTAGE_ERRORS, CliError) as error:
+                    if isinstance(error, CliError) and error.code is not ExitCode.UNAVAILABLE:
+                        raise
                     note(f"attempt {attempt} of {ATTEMPTS_MAX} has failed: {error.message}")
                     continue
                 if restored.keys:
-                    restored.replaced = self._put_in_place(admin, settings, name=name, temporary=temporary)
+                    restored.replaced_namespace = self._put_in_place(admin, settings, name=name, temporary=temporary)
                     cleanup.pop_all()
                 return restored
         hint = "`raftcache status` shows what is wrong"
         raise CliError(f"{name} is not restored", code=ExitCode.UNAVAILABLE, hint=hint)
 
-    def _write_keys(self, admin: AdminClient, saved: Namespace, temporary: str) -> tuple[int, int]:
+    def _write_keys(self, saved: Namespace, temporary: str) -> tuple[int, int]:
         """Returns how many keys were written, and how many were left out as expired."""
         shards = list(self.manifest.shards.values())
         if is_pinned(saved.number):
@@ -141,15 +171,24 @@ class NamespaceRestorer:
         records = sum(shard.head.records for shard in shards)
         progress = TransferProgress(f"restoring {saved.name}", records, bytes_per_second=self._bytes_per_second)
         keys = (key for shard in shards for key in read_namespace(self._archive, shard, saved.number, progress))
-        with open_client(replace(self._target, namespace=temporary)) as client:
-            writer = _KeyWriter(client, NamespaceCommands(admin, temporary), progress)
-            progress.run([lambda: writer.write(keys)], threads=1)
-        return writer.written, writer.expired
+        reading, writers = threading.Lock(), list[_KeyWriter]()
+
+        def next_key() -> RestorableKey | None:
+            with reading:
+                return next(keys, None)
+
+        def write() -> None:
+            with AdminClient(self._target) as admin, open_client(replace(self._target, namespace=temporary)) as client:
+                writers.append(writer := _KeyWriter(client, NamespaceCommands(admin, temporary), progress))
+                writer.write(iter(next_key, None))
+
+        progress.run([write] * THREADS, threads=THREADS)
+        return sum(each.written for each in writers), sum(each.expired for each in writers)
 
     def _put_in_place(
         self, admin: AdminClient, settings: admin_pb2.NamespaceSettings, *, name: str, temporary: str
     ) -> str | None:
-        """Gives `name` to the namespace `temporary`, and returns `RestoredNamespace.replaced`."""
+        """Gives `name` to the namespace `temporary`, and returns `RestoredNamespace.replaced_namespace`."""
         (filled,) = admin.with_retries(lambda: admin.namespaces(temporary))
         if 0 < settings.bytes_max < filled.used_bytes or 0 < settings.keys_max < filled.keys:
             outcome = "refuses writes" if settings.eviction == admin_pb2.EVICTION_NONE else "evicts the excess"
@@ -183,6 +222,17 @@ class NamespaceRestorer:
         self._confirmed.update(each.name for each in asked)
 
 
+def _check_rights(admin: AdminClient, names: Iterable[str]) -> None:
+    """Makes an empty change to each namespace, so that wrong credentials show before a long verification."""
+    for name in names:
+        try:
+            with suppress(NamespaceNotFound):
+                admin.call_with_retries(admin_pb2.ChangeNamespaceRequest(name=name))
+        except PermissionDenied as error:
+            hint = "a restore needs an administrator: name one with --user"
+            raise CliError(error.message, code=ExitCode.PERMISSION, hint=hint) from error
+
+
 def _existing(admin: AdminClient) -> dict[str, admin_pb2.Namespace]:
     return {each.name: each for each in admin.with_retries(lambda: admin.namespaces(""))}
 
@@ -195,7 +245,7 @@ class _KeyWriter:
         self._progress = progress
         self._clock = ClusterClock(client)
         self._values = ValueWriter(client, _raise_failure)
-        self._collections = CollectionWriter(commands.write, _raise_failure)
+        self._collections = CollectionWriter(commands.write, _raise_failure, batches_streams=True)
 
     def write(self, keys: Iterable[RestorableKey]) -> None:
         """Writes those of `keys` that have not expired. Raises: `CliError` for a refused key; `RaftCacheError`."""
@@ -214,11 +264,11 @@ class _KeyWriter:
         self._collections.flush()
 
 
-def _ttl_of(saved: RestorableKey) -> float | datetime:
-    """Returns the `ttl` argument of the put that restores a key: its sliding TTL in seconds, its expiry, or infinity."""
+def _ttl_of(saved: RestorableKey) -> float | datetime | None:
+    """Returns the `ttl` argument of the put that restores a key: its sliding TTL in seconds, its expiry, or None."""
     if saved.sliding_ms:
         return saved.sliding_ms / 1000
-    return math.inf if saved.expire_at_ms is None else datetime.fromtimestamp(saved.expire_at_ms / 1000, UTC)
+    return None if saved.expire_at_ms is None else datetime.fromtimestamp(saved.expire_at_ms / 1000, UTC)
 
 
 def _raise_failure(key: bytes, error: RaftCacheError) -> NoReturn:

@@ -9,23 +9,26 @@ Rules of this file:
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import NamedTuple
 
-from raftcache.cli.toolkit.output import note
-from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.storage.backup.archive import ArchiveError, ArchivePermissionError, Backup, BackupArchive
+from raftcache.cli.backup.namespace_restore import matches
+from raftcache.cli.toolkit.output import note, plural
+from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
 
 _HOUR_MS = 3_600_000
 _FIRST_MONDAY_MS = 4 * 24 * _HOUR_MS
+LOSS_KEPT_MS = 7 * 24 * _HOUR_MS
+"""How long the backups around a mass deletion are kept, so that one which happens before a holiday can be undone."""
 
 
 class RetentionPolicy(NamedTuple):
     """Which complete backups are kept: the newest `last`, and the newest one in each of so many hours, days and weeks.
 
     Periods are in UTC, and count only if they have a backup, so an outage deletes nothing. One backup may satisfy
-    several rules.
+    several rules. Until a rule has all its periods, it also keeps the oldest backup, as in borg and restic.
     """
 
     last: int = 0
@@ -35,18 +38,32 @@ class RetentionPolicy(NamedTuple):
 
     def surplus(self, backups: list[Backup]) -> list[Backup]:
         """Returns those complete ones of `backups` that no rule keeps. Both lists begin with the newest."""
-        complete, kept = [each for each in backups if each.manifest.complete], set[str]()
+        complete = [each for each in backups if each.manifest.complete]
+        kept = {each.archive.name for each in _around_largest_loss(complete)}
         for count, period_ms in zip(self, (1, _HOUR_MS, 24 * _HOUR_MS, 7 * 24 * _HOUR_MS), strict=True):
             newest: dict[int, str] = {}
             for archive, manifest in complete:
                 newest.setdefault((manifest.started_ms - _FIRST_MONDAY_MS) // period_ms, archive.name)
-            kept.update(list(newest.values())[:count])
+            kept.update([*newest.values(), *(oldest.archive.name for oldest in complete[-1:])][:count])
         return [each for each in complete if each.archive.name not in kept]
 
     def bulk_deletion(self, backups: list[Backup]) -> str:
-        """Returns a warning if more of `backups` are surplus than a new one can displace, which is one for each rule."""
+        """Returns a warning if several of `backups` are surplus, and not only because the newest has displaced them."""
         count, total = len(self.surplus(backups)), sum(each.manifest.complete for each in backups)
-        return f"the --keep options delete {count} of {total} backups" if count > sum(map(bool, self)) else ""
+        is_bulk = count > sum(map(bool, self)) and self.surplus(backups[1:])
+        return f"the --keep options delete {count} of {total} backups" if is_bulk else ""
+
+
+def _around_largest_loss(backups: list[Backup]) -> list[Backup]:
+    """Returns the last backup before the largest recent mass deletion, and the next one, which is its only evidence."""
+    largest, pair = 0, []
+    for newer, older in pairwise(backups):
+        if backups[0].manifest.started_ms - newer.manifest.started_ms < LOSS_KEPT_MS:
+            losses = newer.manifest.losses_since(older.manifest)
+            lost = sum(before - after for name, (before, after) in losses.items() if matches(["*"], name))
+            if lost > largest:
+                largest, pair = lost, [newer, older]
+    return pair
 
 
 DEFAULT_RETENTION = RetentionPolicy(last=7, daily=7)
@@ -71,15 +88,12 @@ class BackupSeries:
 
     def backups_of(self, cluster: int) -> list[Backup]:
         """Returns all backups of a cluster, newest first. One with an unreadable manifest is reported and left out."""
-        found = []
-        for archive in BackupArchive.all_in(self.location, self.key_file):
-            if re.fullmatch(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z", archive.name):
-                try:
-                    found.append(Backup(archive, archive.manifest()))
-                except (Corruption, UnsupportedVersion, ArchivePermissionError) as error:
-                    note(f"{error}; that backup is neither counted nor deleted")
-        own = [each for each in found if each.manifest.cluster == cluster]
-        return sorted(own, key=lambda each: each.manifest.started_ms, reverse=True)
+        own_name = re.compile(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z")
+        archives = BackupArchive.all_in(self.location, self.key_file)
+        found, errors = read_manifests([each for each in archives if own_name.fullmatch(each.name)])
+        if errors:
+            note(f"{errors[max(errors)]}; neither counted nor deleted: {plural(len(errors), 'unreadable backup')}")
+        return [each for each in found if each.manifest.cluster == cluster]
 
     def up_to(self, verified: BackupManifest) -> list[Backup]:
         """Returns the backup `verified` and the older ones of its cluster, newest first."""

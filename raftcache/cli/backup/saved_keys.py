@@ -5,10 +5,10 @@ that has such collections is read twice: first for the keys, and then for their 
 """
 
 import os
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from tempfile import TemporaryFile
-from typing import IO
 
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import Corruption
@@ -48,7 +48,7 @@ def read_namespace(
     archive: BackupArchive, shard: SavedShard, namespace: int, progress: TransferProgress
 ) -> Iterator[RestorableKey]:
     """Yields the keys that one shard of a backup has in the namespace with this number, except those with a lease. The
-    parts of a collection can be read only until the iteration ends.
+    parts of a collection may be read later, and by another thread.
 
     Raises: `Corruption`, possibly only after the last key; `OSError` if the store or the temporary file fails.
     """
@@ -76,30 +76,30 @@ def read_namespace(
             entry.key, parts_of(entry.key, collection, shard.head.day_offset_ms or None), at_ms, entry.sliding_ms
         )
 
-    with TemporaryFile() as file:
-        roots, pages, prefixes = _FileBackedDict(file), _FileBackedDict(file), set()
-        for key, record in records_in(namespace):
-            entry = decode_record(key, record)
-            if entry.lease or not shard.head.owns(slot_in(namespace, entry.key)):
-                continue
-            if entry.root and last_page_number_of(entry.root):
-                roots.put(key, record)
-                prefixes.add(prefix_of(entry))
-            else:
-                yield restorable(entry)
-        for key, record in records_in(PAGES) if prefixes else ():
-            page = decode_record(key, record)
-            if parse_page_key(page.key)[0] in prefixes:
-                pages.put(page.key, page.value)
-        for key in roots:
-            yield restorable(decode_record(key, roots.get(key)))
+    roots, pages, prefixes = _FileBackedDict(), _FileBackedDict(), set()
+    for key, record in records_in(namespace):
+        entry = decode_record(key, record)
+        if entry.lease or not shard.head.owns(slot_in(namespace, entry.key)):
+            continue
+        if entry.root and last_page_number_of(entry.root):
+            roots.put(key, record)
+            prefixes.add(prefix_of(entry))
+        else:
+            yield restorable(entry)
+    for key, record in records_in(PAGES) if prefixes else ():
+        page = decode_record(key, record)
+        if parse_page_key(page.key)[0] in prefixes:
+            pages.put(page.key, page.value)
+    for key in roots:
+        yield restorable(decode_record(key, roots.get(key)))
 
 
 class _FileBackedDict:
     """Maps keys to records of a backup. It appends the records to a file, and keeps only their positions in memory."""
 
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
+    def __init__(self) -> None:
+        self._file = TemporaryFile()  # noqa: SIM115 # it is closed with this object
+        weakref.finalize(self, self._file.close)
         self._positions: dict[bytes, tuple[int, int]] = {}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -113,5 +113,5 @@ class _FileBackedDict:
         if key not in self._positions:
             raise Corruption("a page of a collection is missing")
         offset, size = self._positions[key]
-        self._file.seek(offset)
-        return self._file.read(size)
+        self._file.flush()
+        return os.pread(self._file.fileno(), size, offset)

@@ -1,14 +1,16 @@
 """Chooses one of the backups in a location. Where the choice would be a guess, the user must name the backup."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import pairwise
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import format_timestamp, note, plural
 from raftcache.clock import SystemClock
 from raftcache.net.addresses import hide_passwords
-from raftcache.storage.backup.archive import Backup, BackupArchive, BackupKeyMismatch
+from raftcache.storage.backup.archive import Backup, BackupArchive, BackupKeyMismatch, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 
 CLOCK_SKEW_MS_MAX = 300_000
@@ -38,15 +40,15 @@ class BackupSelector:
         """Returns the backup from which to restore some namespaces into `cluster`, whose own backups are preferred.
         0 stands for a new or unknown cluster.
 
-        If the user gave neither a name nor a time, the newest backup may be from after the mistake. So it is reported
-        if it has lost most keys of a wanted namespace, and with `strict` refused.
+        Unless it is named, it may be from after the mistake. So it is reported if it has lost most keys of a wanted
+        namespace, and with `strict` refused.
         """
         newest, *older = self._candidates(cluster)
-        if self.before_ms is None and (loss := _lost_keys(newest, older, is_wanted)):
-            hint = "name a backup, or give --before the time of the mistake"
+        if loss := _describe_loss(newest, older, is_wanted):
+            hint = "name a backup after the location, or give --before the time that `raftcache events` shows"
             if strict:
                 raise CliError(f"{loss}; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
-            note(f"{loss}; for an older state, {hint}")
+            note(f"{loss}; to restore that one, name it after the location")
         origin = " of ANOTHER cluster" if cluster not in (0, newest.manifest.cluster) else ""
         note(
             f"using the backup {newest.archive.name}{origin}, as of {format_timestamp(newest.manifest.started_ms, 'seconds')}"
@@ -61,10 +63,11 @@ class BackupSelector:
             if not (archive := BackupArchive(self.location, self.name, self.key_file)).exists():
                 raise CliError(f"there is no backup {archive.url}", code=ExitCode.NOT_FOUND, hint=hint)
             return [Backup(archive, archive.manifest())]
-        stored, mismatches = self._read_all()
+        stored, errors = read_manifests(BackupArchive.all_in(self.location, self.key_file))
+        stored = [each for each in stored if each.manifest.complete == self.complete]
         own = [each for each in stored if each.manifest.cluster == cluster]
         found = [each for each in own or stored if self._is_early(each.manifest.started_ms + each.manifest.window_ms)]
-        self._pass_over(mismatches, newest_ms=found[0].manifest.started_ms if found else 0)
+        self._skip_unreadable(errors, newest_ms=found[0].manifest.started_ms if found else 0)
         if not found:
             what = f"{'complete' if self.complete else 'unfinished'} backup{' of this cluster' if own else ''}"
             when = "" if self.before_ms is None else f" from before {format_timestamp(self.before_ms)}"
@@ -76,31 +79,36 @@ class BackupSelector:
             raise CliError(message, code=ExitCode.USAGE, hint=hint)
         return [each for each in found if each.manifest.cluster == found[0].manifest.cluster]
 
-    def _read_all(self) -> tuple[list[Backup], list[BackupKeyMismatch]]:
-        """Returns the backups in the wanted state, newest first, and the errors of those that the key file cannot read."""
-        found, mismatches = [], []
-        for archive in BackupArchive.all_in(self.location, self.key_file):
-            try:
-                if (manifest := archive.manifest()).complete == self.complete:
-                    found.append(Backup(archive, manifest))
-            except BackupKeyMismatch as error:
-                mismatches.append(error)
-        return sorted(found, key=lambda each: each.manifest.started_ms, reverse=True), mismatches
+    def _skip_unreadable(self, errors: dict[str, Exception], *, newest_ms: int) -> None:
+        """Raises the error of an unreadable backup, unless the time that it claims rules it out. That time is not
+        authenticated, but whoever can forge it can also delete the backup.
 
-    def _pass_over(self, mismatches: list[BackupKeyMismatch], *, newest_ms: int) -> None:
-        """Raises the error of a backup that the key file cannot read, if it would be chosen by its start time. That time
-        is not authenticated, but whoever can forge it can also delete the backup.
-
-        Without a key file, an encrypted backup is never passed over: the user may have forgotten the key, and would get
-        a plain backup that anybody may have written.
+        Without a key file, an encrypted backup is never skipped: the user may have forgotten the key, and would get a
+        plain backup that anybody may have written.
         """
-        for mismatch in sorted(mismatches, key=lambda each: each.started_ms, reverse=True):
-            if self.key_file is None or (mismatch.started_ms >= newest_ms and self._is_early(mismatch.started_ms)):
-                raise mismatch
-            note(f"{mismatch}; by the time that it claims, it is passed over")
+        for name, error in sorted(errors.items(), key=lambda each: _claimed_start_ms(*each) or 0, reverse=True):
+            time_ms = _claimed_start_ms(name, error)
+            lacks_key = self.key_file is None and isinstance(error, BackupKeyMismatch)
+            if lacks_key or time_ms is None or (time_ms >= newest_ms and self._is_early(time_ms)):
+                if newest_ms and not lacks_key:
+                    note(f"{name} may be the backup to take; to take another, name it after the location")
+                raise error
+        if errors:
+            note(
+                f"skipped {plural(len(errors), 'unreadable backup')} of other times; `raftcache backup list` has details"
+            )
 
     def _is_early(self, time_ms: int) -> bool:
         return self.before_ms is None or time_ms < self.before_ms
+
+
+def _claimed_start_ms(name: str, error: Exception) -> int | None:
+    """Returns the start of an unreadable backup by its envelope or its name, or None if neither tells it."""
+    if isinstance(error, BackupKeyMismatch):
+        return error.started_ms
+    with suppress(ValueError):
+        return int(datetime.strptime(name.rpartition("-")[2], "%Y%m%dT%H%M%S%z").timestamp()) * 1000
+    return None
 
 
 def _is_one_history(backups: list[Backup]) -> bool:
@@ -112,13 +120,10 @@ def _is_one_history(backups: list[Backup]) -> bool:
     )
 
 
-def _lost_keys(newest: Backup, older: list[Backup], is_wanted: Callable[[str], bool]) -> str:
+def _describe_loss(newest: Backup, older: list[Backup], is_wanted: Callable[[str], bool]) -> str:
     """Returns a sentence about the last older backup with over twice the keys in a wanted namespace, or else ""."""
-    if (counts := newest.manifest.key_counts()) is None:
-        return ""
     for archive, manifest in older:
-        for name, keys in (manifest.key_counts() or {}).items():
-            if is_wanted(name) and keys > 2 * counts.get(name, 0):
-                left = plural(counts.get(name, 0), "key")
-                return f"{name} has {left} in the newest backup, {newest.archive.name}, but {keys:,} in {archive.name}"
+        for name, (before, after) in newest.manifest.losses_since(manifest).items():
+            if is_wanted(name):
+                return f"{name} has {plural(after, 'key')} in the backup {newest.archive.name}, but {before:,} in {archive.name}"
     return ""

@@ -11,6 +11,8 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 
 BURST_NS = NS_PER_SECOND // 4
 """The burst size of the rate limit. After a pause, a transfer may send this much time's worth of bytes at once."""
+REPORT_NS = 30 * NS_PER_SECOND
+"""The time between two lines of progress where there is no terminal."""
 
 
 class TransferProgress:
@@ -23,6 +25,7 @@ class TransferProgress:
         self._clock = SystemClock()
         self._due_ns = self._clock.monotonic_ns()
         """The monotonic time until which the transfer must sleep to stay within the rate limit."""
+        self._report_ns = self._due_ns + REPORT_NS
         self._lock = threading.Lock()
         self._stopped = threading.Event()
 
@@ -52,6 +55,9 @@ class TransferProgress:
         with self._lock:
             self._bar.update(records)
             now_ns = self._clock.monotonic_ns()
+            if now_ns >= self._report_ns and not sys.stderr.isatty():
+                self._report_ns = now_ns + REPORT_NS
+                click.echo(f"{self._bar.label}: {self._bar.pct:.0%}", err=True)
             if self._bytes_per_second:
                 self._due_ns = max(self._due_ns, now_ns - BURST_NS) + size * NS_PER_SECOND // self._bytes_per_second
             seconds = max(0, self._due_ns - now_ns) / NS_PER_SECOND

@@ -23,10 +23,13 @@ import fnmatch
 import os
 import secrets
 import threading
+import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,6 +62,10 @@ SYNC_BYTES = 512 << 10
 """The bytes written to a local file between two fsyncs. It is small because each fsync delays the log writes of a node
 on the same disk.
 """
+LISTING_THREADS = 10
+"""How many manifests are read at once. S3's library keeps ten connections."""
+RETRY_SECONDS = (1, 2, 4, 8, 15)
+"""The pauses before a part is read again from an object store, so that a short outage does not end a long restore."""
 
 
 class ArchiveError(OSError):
@@ -112,7 +119,9 @@ class BackupArchive:
             paths = _list_location(files, root)
             # Only root may read the lost+found of a volume.
             paths = [path for path in paths if Path(path).name != "lost+found"]
-            names = [Path(path).name for path in paths if _may_exist(files, f"{path}/{MANIFEST}")]
+            with ThreadPoolExecutor(LISTING_THREADS) as pool:
+                found = pool.map(lambda path: _may_exist(files, f"{path}/{MANIFEST}"), paths)
+                names = [Path(path).name for path in compress(paths, found)]
             if not names and files.exists(f"{root}/{MANIFEST}"):
                 folder = os.path.realpath(root) if isinstance(files, LocalFileSystem) else location.rstrip("/")
                 return [BackupArchive(*os.path.split(folder), key_file)]
@@ -233,7 +242,10 @@ class BackupArchive:
         return file, digest, len(data)
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
-        """Raises `ArchiveError` if another save has changed the stored manifest."""
+        """Raises `ArchiveError` if another save has changed or deleted the stored manifest."""
+        if not self.exists():
+            self._remove_files()
+            raise ArchiveError(f"{self.url} was deleted meanwhile, probably by a newer save with --keep")
         if self.manifest() != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
@@ -266,7 +278,11 @@ class BackupArchive:
         """
         if (manifest := self.manifest()).complete:
             self._write_manifest(replace(manifest, complete=False, shards={}, auth=None))
-        with _as_archive_error(self.url):
+        self._remove_files()
+
+    def _remove_files(self) -> None:
+        """Removes the backup's files, with the manifest last."""
+        with _as_archive_error(self.url), suppress(FileNotFoundError):
             names = [Path(path).name for path in self._files.ls(self._directory, detail=False)]
             for name in [*_data_files(names), *fnmatch.filter(names, f"{MANIFEST}.draft"), MANIFEST]:
                 self._files.rm_file(f"{self._directory}/{name}")
@@ -328,12 +344,19 @@ class BackupArchive:
 
     def _read_listed(self, entry: BackupPart | SavedAuth) -> bytes:
         """Returns the content of a file that the manifest lists. Raises: `Corruption` if it is missing or differs."""
-        path, data = f"{self.url}/{entry.file}", self._read(entry.file, FILE_BYTES_MAX)
+        path, data = f"{self.url}/{entry.file}", self._read_with_retries(entry.file)
         if sha256(data).hexdigest() != entry.sha256:
             raise Corruption(f"{path} fails its checksum")
         return data if self._key is None else self._key.decrypt(data, path=path)
 
     # --- Files --------------------------------------------------------------------------------------------------------
+
+    def _read_with_retries(self, file: str) -> bytes:
+        for seconds in () if isinstance(self._files, LocalFileSystem) else RETRY_SECONDS:
+            with suppress(ArchiveError):
+                return self._read(file, FILE_BYTES_MAX)
+            time.sleep(seconds)
+        return self._read(file, FILE_BYTES_MAX)
 
     def _read(self, file: str, bytes_max: int) -> bytes:
         """Returns the bytes of one of the backup's files. Raises: `Corruption` if it is missing or too large."""
@@ -360,6 +383,24 @@ class Backup(NamedTuple):
 
     archive: BackupArchive
     manifest: BackupManifest
+
+
+def read_manifests(archives: list[BackupArchive]) -> tuple[list[Backup], dict[str, Exception]]:
+    """Returns the readable backups, newest first, and the errors of the others by name.
+
+    Raises: `ArchiveError` if the store fails.
+    """
+    found, errors = [], dict[str, Exception]()
+    with ThreadPoolExecutor(LISTING_THREADS) as pool:
+        try:
+            for archive, manifest in [(each, pool.submit(each.manifest)) for each in archives]:
+                try:
+                    found.append(Backup(archive, manifest.result()))
+                except (RaftCacheError, ArchivePermissionError) as error:
+                    errors[archive.name] = error
+        finally:
+            pool.shutdown(cancel_futures=True)
+    return sorted(found, key=lambda each: each.manifest.started_ms, reverse=True), errors
 
 
 def _exists(files: AbstractFileSystem, path: str) -> bool:

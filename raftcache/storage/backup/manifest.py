@@ -159,6 +159,17 @@ class BackupManifest:
             return None
         return {each.name: sum(keys.get(each.number, 0) for keys in counts) for each in self.namespaces}
 
+    def losses_since(self, older: "BackupManifest") -> dict[str, tuple[int, int]]:
+        """Returns the keys before and after, for each namespace that has lost more than half of them since `older`."""
+        before, after = older.key_counts(), self.key_counts()
+        if before is None or after is None:
+            return {}
+        return {name: (keys, after.get(name, 0)) for name, keys in before.items() if keys > 2 * after.get(name, 0)}
+
+    def used_bytes(self, namespace: Namespace) -> int:
+        """Returns the size of a namespace as its quota counts it, or 0 for a backup of release 0.3 or 0.4."""
+        return sum(shard.head.used_bytes.get(namespace.number, 0) for shard in self.shards.values())
+
     def copied_before_rename(self) -> dict[int, list[str]]:
         """Returns the shards that were copied before a namespace was renamed, each with those namespaces' new names.
 

@@ -15,7 +15,7 @@ Rules of this file:
 
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import merge
 from itertools import accumulate, pairwise
 from operator import add, itemgetter
@@ -71,6 +71,8 @@ class BackupShardHeader:
     """How many of the `records` are pages of collections, or lists of unused pages."""
     keys: dict[int, int] | None = None
     """The number of keys in each namespace that has any, by its number. Backups of 0.3 and 0.4 do not say."""
+    used_bytes: dict[int, int] = field(default_factory=dict)
+    """Their sizes, as quotas count them."""
 
     def wall_clock_expiry(self, expiry_ms: int) -> int:
         """Converts the expiry of a saved key from shard time to milliseconds since 1970. In both, 0 means never."""
@@ -87,6 +89,7 @@ class BackupShardHeader:
         state.check_metadata(records)
         namespaces = NamespaceTable({})
         namespaces.load(records)
+        usage = {number: used for number, used in sorted(inventory.usage.items()) if number in namespaces.shares}
         return BackupShardHeader(
             shard=ownership.shard,
             ranges=[list(pair) for pair in ownership.ranges],
@@ -98,7 +101,8 @@ class BackupShardHeader:
             namespaces_epoch=namespaces.allocation.epoch,
             namespaces=[share.namespace for share in namespaces.allocation.shares],
             page_records=inventory.page_records(),
-            keys={number: used.keys for number, used in inventory.usage.items() if number in namespaces.shares},
+            keys={number: used.keys for number, used in usage.items()},
+            used_bytes={number: used.record_bytes for number, used in usage.items()},
         )
 
 

@@ -17,13 +17,14 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import namespace_restore
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.transfer import value_writer
 from raftcache.cli.transfer.collection_writer import ATTEMPTS_MAX
 from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
-from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown
+from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, PermissionDenied
 from raftcache.storage.backup.archive import BackupArchive
-from tests.framework.processes.cluster import Cluster, running
+from raftcache.storage.backup.manifest import BackupManifest
+from tests.framework.processes.cluster import Cluster, running, wait_until
 
 MANY = [f"member {number:04}" for number in range(700)]
 """Enough elements for several pages, and for two parts."""
@@ -249,3 +250,36 @@ def test_the_last_step_of_a_restore_can_be_repeated(cluster: Cluster, monkeypatc
 
     monkeypatch.setattr(AdminClient, "call_with_retries", repeat)
     assert "703 keys" in restore(cluster, "hot", "repeated")
+
+
+@pytest.mark.slow
+def test_a_restore_that_would_fill_a_disk_needs_force(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """--yes is not enough, because scripts give it."""
+    manifest = BackupArchive(str(cluster.root / "backups"), "one").manifest()
+    assert all(manifest.used_bytes(each) > 10_000 for each in manifest.namespaces)
+    wait_until(lambda: cluster.admin(cluster.nodes[0]).GetLoad(admin_pb2.GetLoadRequest()).nodes, "a load report")
+    monkeypatch.setattr(BackupManifest, "used_bytes", lambda *_: 1 << 55)
+    words = ("backup", "restore", cluster.root / "backups", "--namespace=hot", "--into=huge", "--yes")
+    assert "has room for" in command(cluster, *words, code=ExitCode.PRECONDITION).output
+    command(cluster, *words, "--force")
+
+
+@pytest.mark.slow
+def test_a_restart_of_the_only_endpoint_is_an_outage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The admin client reports it as an error of the command line."""
+    monkeypatch.setattr(NamespaceCommands, "write", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
+    assert "attempt 3 of 3" in restore(cluster, "queue", "down", ExitCode.UNAVAILABLE)
+
+
+def test_missing_rights_show_before_the_verification(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scheduler's credentials are at hand, and can only save."""
+    monkeypatch.setattr(AdminClient, "call_with_retries", Mock(side_effect=PermissionDenied("no")))
+    said = restore(cluster, "hot", "denied", ExitCode.PERMISSION)
+    assert ("--user" in said, "verifying" in said) == (True, False)
+
+
+@pytest.mark.slow
+def test_a_wildcard_names_what_it_skips(cluster: Cluster) -> None:
+    """A database that is younger than the backup stays as it is."""
+    command(cluster, "namespace", "create", "hotter")
+    assert "skipping hotter" in restore(cluster, "hot*", "queue", ExitCode.PRECONDITION)

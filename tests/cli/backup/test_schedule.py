@@ -5,6 +5,7 @@ import errno
 import os
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
+from fsspec.implementations.memory import MemoryFileSystem
 
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import schedule
@@ -22,8 +24,9 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.target import Target
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.operations import Put
+from raftcache.storage.backup import archive as archive_module
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
-from raftcache.storage.backup.manifest import BackupSource
+from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import blocks_of, pack
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
@@ -290,11 +293,15 @@ def test_a_lower_keep_needs_yes(
     assert (not options) == ("3 of 4 backups" in told[1])
 
 
-def hours_kept(policy: RetentionPolicy, hours: list[int]) -> list[int]:
+def hours_kept(
+    policy: RetentionPolicy, hours: list[int], keys: Callable[[int], dict[str, int]] = lambda _: {}
+) -> list[int]:
     """Applies `policy` after each backup, none of which may need a confirmation. Hour 96 begins a Monday."""
     stored: list[Backup] = []
     for hour in hours:
-        stored.insert(0, Backup(SimpleNamespace(name=hour), SimpleNamespace(complete=True, started_ms=hour * HOUR)))
+        manifest = SimpleNamespace(complete=True, started_ms=hour * HOUR, key_counts=partial(keys, hour))
+        manifest.losses_since = partial(BackupManifest.losses_since, manifest)
+        stored.insert(0, Backup(SimpleNamespace(name=hour), manifest))
         assert not policy.bulk_deletion(stored)
         surplus = policy.surplus(stored)
         stored = [each for each in stored if each not in surplus]
@@ -307,6 +314,7 @@ def hours_kept(policy: RetentionPolicy, hours: list[int]) -> list[int]:
         (RetentionPolicy(hourly=3, daily=3, weekly=3), [*range(510)], [509, 508, 507, 503, 479, 431, 263]),
         (RetentionPolicy(daily=3), [1, 2, 30, 5000], [5000, 30, 2]),
         (RetentionPolicy(last=2, weekly=2), [94, 95, 96, 97, 98], [98, 97, 95]),
+        (DEFAULT_RETENTION, [*range(20)], [*range(19, 12, -1), 0]),
         (DEFAULT_RETENTION, [*range(180)], [*range(179, 172, -1), 167, 143, 119, 95, 71, 47]),
     ],
 )
@@ -333,3 +341,37 @@ def test_only_complete_backups_count_towards_the_minimum(nightly: ScheduledClust
     nightly.save(new)
     delete_old(series.up_to(new.manifest()), RetentionPolicy(1), kept_min=2)
     assert [True, False, True] == [each.exists() for each in (old, unfinished, new)]
+
+
+def test_the_last_backup_before_a_flush_is_kept_for_a_week() -> None:
+    """The cache fills again, a small queue keeps running empty, and the keys that a restore has replaced are dropped."""
+
+    def keys(hour: int) -> dict[str, int]:
+        return {"cache": 0 if hour == 5 else 100, "queue": hour % 2 * 9, "a.replaced-0123abcd": 999 * (hour < 50)}
+
+    assert [172, 171, 5, 4] == hours_kept(RetentionPolicy(2), [*range(173)], keys)
+    assert 4 not in hours_kept(RetentionPolicy(2), [*range(174)], keys)
+
+
+def test_a_save_whose_backup_is_deleted_says_so_and_leaves_nothing(tmp_path: Path) -> None:
+    """A newer save with --keep deletes the unfinished backups."""
+    archive, shard = BackupArchive(str(tmp_path), "slow"), Shard()
+    shard.run(Put(b"k", b"v"))
+    manifest = archive.begin(cluster=1, settings={}, now_ms=0)
+    archive.delete()
+    with pytest.raises(ArchiveError, match="deleted meanwhile"):
+        archive.save_shard(manifest, BackupSource(1, 1, 0), blocks_of(pack(shard.records)))
+    assert [] == list(tmp_path.iterdir())
+
+
+def test_a_short_outage_of_the_store_does_not_end_a_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A long one does."""
+    archive, shard = BackupArchive(f"memory://{tmp_path}", "one"), Shard()
+    shard.run(Put(b"k", b"v"))
+    manifest = archive.save_states([shard.records], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+    replies = [OSError("503")] * 2 + [AuthTable().encode()] + [OSError("503")] * 3
+    monkeypatch.setattr(archive_module, "RETRY_SECONDS", (0, 0))
+    monkeypatch.setattr(MemoryFileSystem, "cat_file", Mock(side_effect=replies))
+    assert AuthTable() == archive.read_auth(manifest)
+    with pytest.raises(ArchiveError, match="503"):
+        archive.read_auth(manifest)

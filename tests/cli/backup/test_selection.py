@@ -3,14 +3,16 @@
 import json
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from raftcache.auth.table import AuthTable
+from raftcache.cli.backup import commands, namespace_restore
 from raftcache.cli.backup.namespace_restore import matches
 from raftcache.cli.backup.selection import BackupSelector
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.errors import Corruption
 from raftcache.statemachine.operations import GrantLease, Put
 from raftcache.storage.backup import archive
 from raftcache.storage.backup.archive import BackupArchive
@@ -48,8 +50,9 @@ def test_a_backup_from_after_a_mass_deletion_must_be_asked_for(tmp_path: Path, l
     """Clients go on writing after a flush, so the next backups need not be empty."""
     for time_ms, keys in {10: 10, 20: 9, 30: left, 40: left}.items():
         save(tmp_path, time_ms, keys=keys)
-    assert f"default has {left} keys in the newest backup, 40, but 9 in 20" in chosen(tmp_path)
-    assert ("40", "40") == (chosen(tmp_path, 99), chosen(tmp_path, name="40"))
+    assert f"default has {left} keys in the backup 40, but 9 in 20" in chosen(tmp_path)
+    assert ("20", "40") == (chosen(tmp_path, 30), chosen(tmp_path, name="40"))
+    assert "but 9 in 20" in chosen(tmp_path, 99)
     assert "40" == BackupSelector(str(tmp_path), None, None).select_for_restore(0, "other".__eq__, strict=True).name
 
 
@@ -101,3 +104,30 @@ def test_wildcards_skip_what_restores_have_left() -> None:
     """Such a namespace can still be named."""
     names = ["redis-0", "redis-0.replaced-0123abcd", "redis-0.restoring-0123abcd", "redis-1.old", "other"]
     assert ["redis-0", "redis-1.old"] == [name for name in names if matches(["redis-*", "redis-1.old"], name)]
+
+
+@pytest.mark.parametrize(("before", "is_refused"), [("20m", True), ("2020-01-01T00:00:00Z", False)])
+def test_a_time_after_the_mistake_is_noticed(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str, is_refused: bool
+) -> None:
+    """An age is a guess. An exact time gets only a warning, because a queue may have been longer once."""
+    save(tmp_path, 10, keys=9)
+    save(tmp_path, 20, keys=1)
+    monkeypatch.setattr(commands, "AdminClient", MagicMock())
+    monkeypatch.setattr(namespace_restore, "NamespaceRestorer", restorer := Mock(side_effect=KeyboardInterrupt))
+    done = run("backup", "restore", str(tmp_path), "--namespace=default", "--before", before, "--endpoints=127.0.0.1:1")
+    assert (True, is_refused) == ("but 9 in 10" in done.stderr, not restorer.called)
+
+
+def test_a_damaged_backup_of_another_time_is_skipped(tmp_path: Path) -> None:
+    """Retention never deletes it, so it would otherwise block every restore."""
+    save(tmp_path, 1000)
+    save(tmp_path, 9000)
+    (damaged := tmp_path / "scheduled-1h-19700101T000005Z").mkdir()
+    (damaged / "manifest.json").touch()
+    assert ["1000", "9000"] == [chosen(tmp_path, 4000), chosen(tmp_path)]
+    with pytest.raises(Corruption):
+        chosen(tmp_path, 6000)
+    damaged.rename(tmp_path / "undated")
+    with pytest.raises(Corruption):
+        chosen(tmp_path)

@@ -81,7 +81,7 @@ def test_a_flushall_is_undone_under_clients_that_notice_no_error(tmp_path: Path)
             assert "add --yes" in command(cluster, *restore, "--before", before, code=ExitCode.PRECONDITION)
             done = json.loads(command(cluster, *restore, "--before", before, "--yes", "-o", "json"))
         assert (b"jobs", b"saved") == tuple(job.result())
-        replaced = {each["namespace"]: each["replaced"] for each in done["namespaces"]}
+        replaced = {each["namespace"]: each["replaced_namespace"] for each in done["namespaces"]}
         for name, counts in (("redis-0", of_redis), ("default", of_grpc)):
             last = int(command(cluster, "get", "n", "--namespace", replaced[name]))
             assert [(last, 10**6 + 1)] == [pair for pair in itertools.pairwise(counts) if pair[1] != pair[0] + 1]

@@ -52,7 +52,11 @@ class DiagnosticsService:
         response = admin_pb2.GetLoadResponse(shard_requests_per_second=load.shards)
         for node, figures in load.nodes.items():
             # The message selects among the figures. The others are for the console.
-            known = figures | {"node": node, "connections": int(figures["connections"] or 0)}
+            known = (
+                figures
+                | {"node": node}
+                | {name: int(figures[name] or 0) for name in ("connections", "disk_room_bytes")}
+            )
             response.nodes.add(**{name: known[name] for name in admin_pb2.NodeRates.DESCRIPTOR.fields_by_name})
         for name, rates in load.namespaces.items():
             message = response.namespaces.add(name=name)

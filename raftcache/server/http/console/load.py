@@ -21,7 +21,7 @@ from raftcache.ids import CATALOG_SHARD, ReplicaId
 from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.node.status import disk_used_bytes
+from raftcache.node.status import disk_room_bytes, disk_used_bytes
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
@@ -160,12 +160,13 @@ class LoadRecorder:
 
     def _resources(self) -> dict[str, float]:
         """Returns this node's number of client connections, its used and free memory, and its free disk space."""
-        env = self._node.env
+        env, engine = self._node.env, self._node.engine
         return {
             "connections": self._metrics.count_connections(),
             "memory_used_bytes": self._memory_used(),
             "memory_free_bytes": env.memory_free(),
             "disk_free_bytes": env.disk_free(),
+            "disk_room_bytes": disk_room_bytes(env, engine) if engine else 0,
         }
 
     def _latencies(self) -> dict[str, float | None]:
