@@ -3,19 +3,19 @@
 Rules of this file:
 - Bursts are aggregated. Beyond `UNMERGED_MAX` events of one name in a round (one second), those with the same reason
   and subject become one event with a count.
-- A full journal drops an event of the name that takes the most space: the oldest of its most frequent subject. So
-  elections never displace the one report of damage, nor the flushes of one namespace that of another.
+- A full journal drops an event of the name that takes the most space: the oldest of its most frequent user's most
+  frequent subject. So elections never displace the one report of damage, nor one user's drops that of another.
 - Any thread may call. Nothing here waits for a disk or a network: the code that saves and replicates events fetches
   what it lacks.
 
 Caveat: the age of an event depends on the wall clock of its node.
 """
 
-import heapq
 import itertools
 import threading
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from bisect import bisect_left, insort
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftcache.telemetry.events import LINE_BYTES_MAX, EventFilter, JournalEvent, redact_keys
 from raftcache.telemetry.names import EVENTS, EventLevel
@@ -44,6 +44,43 @@ JOURNALED_EVENTS = {
 """The level of each event that goes into the journal, by name."""
 
 
+class _DropOrder:
+    """Lines in nested groups. The next to drop is that of the largest group, and the oldest among equals."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._groups: dict[str, _DropOrder] = {}
+        self._ranking: list[tuple[int, str, str]] = []
+        """The sorted `_rank` of each group. An innermost group has its lines here instead."""
+
+    def add(self, line: str, path: Sequence[str]) -> None:
+        """Adds a line to the group whose keys, from the outermost, are `path`. All paths have the same length."""
+        self._count += 1
+        if not path:
+            insort(self._ranking, (0, line, ""))
+            return
+        key = path[0]
+        if key in self._groups:
+            del self._ranking[bisect_left(self._ranking, self._rank(key))]
+        self._groups.setdefault(key, _DropOrder()).add(line, path[1:])
+        insort(self._ranking, self._rank(key))
+
+    def pop(self) -> str:
+        """Removes and returns the next line to drop."""
+        self._count -= 1
+        _, line, key = self._ranking.pop(0)
+        if (group := self._groups.pop(key, None)) and group._count > 1:
+            group.pop()
+            self._groups[key] = group
+            insort(self._ranking, self._rank(key))
+        return line
+
+    def _rank(self, key: str) -> tuple[int, str, str]:
+        """Returns a group's negated size, its next line to drop, and its key."""
+        group = self._groups[key]
+        return -group._count, group._ranking[0][1], key
+
+
 class EventJournal:
     """A bounded, thread-safe store of recent events from this node and others. `raftcache events` reads it.
 
@@ -67,8 +104,8 @@ class EventJournal:
         self._numbers = itertools.count()
         self._events: dict[str, JournalEvent] = {}
         """All stored events, by their encoded lines."""
-        self._heaps: dict[str, dict[tuple[str, ...], list[str]]] = {}
-        """A heap of the encoded lines for each event name and subject, with the oldest on top."""
+        self._drop_orders = defaultdict[str, _DropOrder](_DropOrder)
+        """The encoded lines of each event name, grouped by user and then by subject."""
         self._bytes: Counter[str] = Counter()
         self._round: Counter[str] = Counter()
         """The number of this node's events of each name since the last `end_round`."""
@@ -145,24 +182,20 @@ class EventJournal:
             event.fields = {}
             line = event.encode()
         self._events[line] = event
-        heapq.heappush(self._heaps.setdefault(event.name, {}).setdefault(event.subject, []), line)
+        self._drop_orders[event.name].add(line, (event.fields.get("user", ""), " ".join(event.subject)))
         self._bytes[event.name] += len(line)
         while self._bytes.total() > self._bytes_max:
-            self._drop_oldest(max(self._bytes, key=self._bytes.__getitem__))
+            self._drop(max(self._bytes, key=self._bytes.__getitem__))
         self.version += 1
         self.on_added()
 
-    def _drop_oldest(self, name: str) -> None:
-        """Removes the oldest event of the most frequent subject with this `name`, to make space."""
-        heaps = self._heaps[name]
-        *_, subject = min((-len(heap), heap[0], subject) for subject, heap in heaps.items())
-        line = heapq.heappop(heaps[subject])
+    def _drop(self, name: str) -> None:
+        """Removes one event with this `name`, to make space."""
+        line = self._drop_orders[name].pop()
         del self._events[line]
         self._bytes[name] -= len(line)
-        if not heaps[subject]:
-            del heaps[subject]
-        if not heaps:
-            del self._heaps[name], self._bytes[name]
+        if not self._bytes[name]:
+            del self._drop_orders[name], self._bytes[name]
 
 
 def newest_lines(lines: Iterable[str], bytes_max: int) -> list[str]:

@@ -1,5 +1,6 @@
 """The journal of events and its file: bounds, storms, secrets, damage."""
 
+import cProfile
 import itertools
 from pathlib import Path
 
@@ -83,6 +84,27 @@ def test_repeats_never_displace_an_event_about_something_else(field: str) -> Non
         journal.end_round()
         journal.record("call_too_large", {field: "frequent"})
     assert ["rare", "frequent"] == [each.fields[field] for each in events(journal, EventFilter(limit=2, repeats_max=5))]
+
+
+def test_many_drops_of_one_user_never_displace_that_of_another() -> None:
+    """Each of them is about another namespace, so none is a repeat."""
+    journal = new_journal(4000)
+    for number in range(100):
+        journal.record("namespace_dropped", {"namespace": number, "user": "ci" if number else "ada"})
+        journal.end_round()
+    first, *others = (int(each.fields["namespace"]) for each in events(journal))
+    assert (0, list(range(100 - len(others), 100))) == (first, others)
+
+
+def test_making_space_does_not_look_at_every_subject() -> None:
+    """It runs on the event loop, for each event of a merged page."""
+    journal = new_journal(50_000)
+    for number in range(500):
+        journal.record("namespace_dropped", {"namespace": number})
+        journal.end_round()
+    with cProfile.Profile() as profile:
+        journal.record("namespace_dropped", {"namespace": "one more"})
+    assert sum(each.callcount for each in profile.getstats()) < len(journal.lines()) < 500
 
 
 def test_many_subjects_of_one_name_hide_no_other_name() -> None:
