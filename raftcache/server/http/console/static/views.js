@@ -118,7 +118,7 @@ function charts({ history, window_seconds: step }) {
     chart("Latency", "Slowest node", duration, step, { p99: history.request_p99_ms, p50: history.request_p50_ms }),
     chart("Keys", "All namespaces", number, step, { keys: history.keys }, { least: 2 }),
     chart("Disk use", "Largest node, with its log", bytes, step, { used: history.disk_used_bytes }, { base: 1024 }),
-    chart("Removed keys", "Per second", number, step, { evicted: history.evictions_per_second, expired: history.expirations_per_second }),
+    chart("Evicted and expired", "Per second", number, step, { evicted: history.evictions_per_second, expired: history.expirations_per_second }),
   ];
 }
 
