@@ -28,7 +28,7 @@ The packages, from the top layer down. Imports point only down this list.
 The modules that all layers may use:
 
 - `errors`: the error classes.
-- `ids`: the types of ids and log positions.
+- `ids`: the types of ids and log positions, and the reserved names of namespaces.
 - `formats`: private formats, declared as types. The client must not use it.
 - `dataclass_format`: such a format for the dataclasses of compiled modules.
 - `clock`: the clocks.

@@ -1,9 +1,10 @@
-"""The ids and log positions that all layers use, each as a type of its own.
+"""The ids and log positions that all layers use, each as a type of its own, and the reserved names of namespaces.
 
 The catalog allocates each `ReplicaId` and never reuses it. It is the Raft peer id, and appears in every message, log
 record and hard state. A `NodeId` is generated once and stored in the data directory.
 """
 
+import re
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
@@ -54,7 +55,27 @@ still fits into one frame between nodes.
 """
 SHARD_ID_MAX = (1 << 16) - 1
 """The highest id of a shard, because a session id has 16 bits for it. Each attempt to split a shard uses two ids."""
-NAMESPACE_NAME_BYTES_MAX: Final = 64
+BASE_NAME_BYTES_MAX: Final = 64
+NAMESPACE_NAME_BYTES_MAX: Final = 120
+"""It leaves room for reserved suffixes, because a shortened base name could be that of another user's namespace."""
+
+RESTORING_MARK, CONVERTING_MARK, REPLACED_MARK, OLD_SUFFIX = ".restoring-", ".converting-", ".replaced-", ".old"
+"""What restores and conversions append to the name of a namespace. Eight hexadecimal digits follow each mark."""
+_TEMPORARY = rf"(?:\{RESTORING_MARK}|\{CONVERTING_MARK})[0-9a-f]{{8}}"
+_SUFFIX = rf"(?P<temporary>{_TEMPORARY})|\{REPLACED_MARK}[0-9a-f]{{8}}|\{OLD_SUFFIX}"
+_RESERVED = re.compile(rf"(?P<base>.+?)(?:{_SUFFIX})+")
+
+
+def base_name(namespace: str) -> str:
+    """Returns the name without its reserved suffixes. All rights on a namespace follow from this name."""
+    found = _RESERVED.fullmatch(namespace[: NAMESPACE_NAME_BYTES_MAX + 1])
+    return found["base"] if found else namespace
+
+
+def is_temporary(namespace: str) -> bool:
+    """Returns whether the name is that of a copy which a restore or conversion fills."""
+    found = _RESERVED.fullmatch(namespace[: NAMESPACE_NAME_BYTES_MAX + 1])
+    return bool(found and found["temporary"])
 
 
 def cluster_id_in_realm(cluster: ClusterId, realm: str) -> ClusterId:

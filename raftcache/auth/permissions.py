@@ -4,7 +4,7 @@ from bisect import bisect_right
 from typing import Final
 
 from raftcache.auth.roles import Access, Privilege, Role
-from raftcache.ids import UserId
+from raftcache.ids import UserId, base_name, is_temporary
 from raftcache.key_range import KeyRange, prefix_end
 
 NAMESPACES_CACHED_MAX: Final = 128
@@ -80,7 +80,10 @@ class NamespacePermissions:
     """What one user may do in one namespace."""
 
     def __init__(self, rights: Role, namespace: str) -> None:
-        matching = [grant for grant in rights.keys if grant.matches(namespace)]
+        base = base_name(namespace)
+        matching = [grant for grant in rights.keys if grant.matches(base)]
+        if is_temporary(namespace):
+            matching = [grant for grant in matching if grant.access is Access.ADMIN]
         grants = [grant for grant in matching if grant.access is not Access.FLUSH]
         self.readable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.WRITE])
         self.writable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.READ])
@@ -93,7 +96,7 @@ class NamespacePermissions:
         if not self.writable.everything:
             self.forbidden_flush = f"write all keys in namespace '{namespace}'"
         elif not any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in matching):
-            advice = f"raftcache auth role grant ROLE --flush --namespace {namespace}"
+            advice = f"raftcache auth role grant ROLE --flush --namespace {base}"
             self.forbidden_flush = f"flush namespace '{namespace}' (`{advice}`)"
 
 
@@ -115,7 +118,7 @@ class Permissions:
         self.publishable: PrefixSet = _channels(rights, Access.WRITE) if like is None else like.publishable
         """The pub/sub channels to which the user may publish."""
         self.all_keys: bool = _grants_all_keys(rights) if like is None else like.all_keys
-        """Whether the user may read and write every key of every namespace, so that keys need no check."""
+        """Whether the user may read and write every key of every namespace but the temporary ones."""
         self._namespaces: dict[str, NamespacePermissions] = {} if like is None else like._namespaces
 
     def has(self, privilege: Privilege) -> bool:

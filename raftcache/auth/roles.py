@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Final
 
 from raftcache.errors import InvalidRequest
+from raftcache.ids import base_name
 
 NAME_LENGTH_MAX: Final = 128
 """The most characters in the name of a user or role. It is enough for an email address."""
@@ -71,7 +72,7 @@ class KeyGrant:
     """The bytes with which a key must begin. An empty prefix covers all keys."""
 
     def matches(self, namespace: str) -> bool:
-        """Returns whether this grant applies to the namespace with the given name."""
+        """Returns whether this grant applies to the namespace with the given base name."""
         pattern = self.namespace
         return namespace.startswith(pattern[:-1]) if pattern.endswith("*") else namespace == pattern
 
@@ -116,8 +117,8 @@ class Role:
     def check(self, *, existing: "Role | None" = None) -> None:
         """Raises `InvalidRequest`, with advice, unless an administrator may define a role with these rights.
 
-        `existing` is the role before the change. Its grants are exempt from `PREFIX_BYTES_MAX`, because an older backup
-        can have longer prefixes.
+        `existing` is the role before the change. Its grants may have longer prefixes or reserved names, as in an older
+        backup.
         """
         if max(len(self.keys), len(self.channels)) > GRANTS_MAX:
             raise InvalidRequest(f"a role has at most {GRANTS_MAX} grants on keys, and as many on channels: split it")
@@ -128,6 +129,9 @@ class Role:
             raise InvalidRequest(f"a prefix has at most {PREFIX_BYTES_MAX} bytes", metadata={"field": "prefix"})
         if any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in self.channels):
             raise InvalidRequest("a channel can be subscribed to or published to, but not administered or flushed")
+        for grant in new.keys:
+            if (base := base_name(grant.namespace)) != grant.namespace:
+                raise InvalidRequest(f"a namespace with this suffix has the rights of {base}: grant them there")
         for grant in self.keys:
             if not _NAMESPACE_PATTERN.fullmatch(grant.namespace):
                 raise InvalidRequest(

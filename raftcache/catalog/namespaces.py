@@ -20,7 +20,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
+from raftcache.ids import BASE_NAME_BYTES_MAX, NAMESPACE_NAME_BYTES_MAX, base_name
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, SlotRanges, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
@@ -273,9 +273,9 @@ class NamespaceList:
 
 def check_name(name: str) -> None:
     """Raises `InvalidRequest` unless a namespace may have this name."""
-    if len(name) > NAMESPACE_NAME_BYTES_MAX or not _NAME.fullmatch(name):
+    if len(name) > NAMESPACE_NAME_BYTES_MAX or len(base_name(name)) > BASE_NAME_BYTES_MAX or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"the name of a namespace has 1 to {NAMESPACE_NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
+            f"the name of a namespace has 1 to {BASE_NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
             metadata={"field": "name"},
         )
 

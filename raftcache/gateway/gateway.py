@@ -28,7 +28,7 @@ from raftcache.errors import (
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
+from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, base_name
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.limits import limit_metadata
@@ -135,6 +135,7 @@ class Gateway:
     def report_removal(self, event: str, login: Login, *, command: str, namespace: str, began_ms: int) -> None:
         """Records the `event` that a client has flushed, dropped or replaced a namespace, or may have done so.
         `began_ms` is a Unix time before the keys were removed, which the event offers for `backup restore --before`.
+        It offers none for what a restore or conversion has left, whose removal is not the mistake to undo.
         """
         if self.on_event is not None:
             began = datetime.fromtimestamp(began_ms / 1000, UTC).isoformat(timespec="milliseconds")
@@ -144,7 +145,7 @@ class Gateway:
                 command=command,
                 user=(self.authorizer.enabled and self.authorizer.user_name(login)) or "anybody",
                 client=login.address,
-                restore_before=began.replace("+00:00", "Z"),
+                **({"restore_before": began.replace("+00:00", "Z")} if base_name(namespace) == namespace else {}),
             )
 
     def count_batch_error(self, code: str, count: int = 1) -> None:
@@ -250,7 +251,7 @@ class Gateway:
             return self.routes.namespace(name)
         authorizer, login = self.authorizer, peer.login
         permissions = authorizer.permissions(login, method)
-        if not permissions.all_keys:
+        if not permissions.all_keys or "." in name:  # It may be temporary.
             if not permissions.in_namespace(name[:_NAME_LENGTH_CUT]).any_key:
                 raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
         return self.routes.namespace(name)

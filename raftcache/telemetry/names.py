@@ -104,7 +104,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.INFO,
         "A `user` at the address `client` has deleted all keys of a `namespace`, no earlier than `restore_before`.",
     ),
-    "namespace_dropped": (EventLevel.INFO, "A namespace was dropped. The fields are those of `namespace_flushed`."),
+    "namespace_dropped": (
+        EventLevel.INFO,
+        "A namespace was dropped. The fields are those of `namespace_flushed`. A reserved name has no `restore_before`.",
+    ),
     "namespace_replaced": (
         EventLevel.INFO,
         "SWAPDB, a restore or a conversion gave a name to other keys. The fields are those of `namespace_flushed`.",

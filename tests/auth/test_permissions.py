@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache.auth.permissions import Permissions, PrefixSet
 from raftcache.auth.roles import BUILTIN_ROLES, Access, KeyGrant, Role
+from raftcache.errors import InvalidRequest
 from raftcache.ids import UserId
 
 ALPHABET = (0x00, 0x01, 0x02, 0xFE, 0xFF)
@@ -72,3 +73,19 @@ def test_only_admin_and_readwrite_skip_the_check_of_keys() -> None:
     }
     readers = {name for name, each in permissions.items() if each.in_namespace("x").readable.ranges}
     assert {"admin", "readwrite", "readonly"} == readers
+
+
+@pytest.mark.parametrize("suffix", [".restoring-0123abcd", ".converting-0123abcd", ".replaced-0123abcd", ".old"])
+@pytest.mark.parametrize("stem", ["shop", "shop.old"])
+def test_rights_on_a_reserved_name_follow_from_its_base_name(stem: str, suffix: str) -> None:
+    """A copy that is still being filled is for administrators alone. A grant on the name itself is refused."""
+    name = stem + suffix
+
+    def allows(access: Access, pattern: str, namespace: str = name) -> bool:
+        return Permissions("ada", UserId(1), Role((KeyGrant(access, pattern),))).in_namespace(namespace).any_key
+
+    assert ["shop", "sh*"] == [each for each in ("shop", "sh*", "shop.*", name) if allows(Access.ADMIN, each)]
+    assert ("ing-" not in suffix) == allows(Access.WRITE, "shop")
+    assert [False, True] == [allows(Access.READ, each, f"{name}x") for each in ("shop", "shop.*")]
+    with pytest.raises(InvalidRequest, match="rights of shop:"):
+        Role((KeyGrant(Access.READ, name),)).check()

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftcache import AsyncClient, Client, PermissionDenied, Unauthenticated, cached
-from raftcache.admin.v1 import auth_pb2
+from raftcache import AsyncClient, Client, PermissionDenied, Unauthenticated, cached, ops
+from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.profiles import load_profiles, profiles_path
@@ -25,10 +25,10 @@ ADA = {"RAFTCACHE_USER": "ada", "RAFTCACHE_PASSWORD": PASSWORD}
 
 
 def administer(node: Node, method: str, **fields: Any) -> Any:
-    """Calls a method of the auth service with the node's own token, and returns the response."""
+    """Calls an admin method with the node's own token, and returns the response."""
     credentials = Credentials(token=(node.data / "admin.token").read_text())
     with AdminClient(Target((node.address,), "the test", TIMEOUT_SECONDS, credentials=credentials)) as admin:
-        return admin.call_with_retries(getattr(auth_pb2, f"{method}Request")(**fields))
+        return admin.call_with_retries((vars(admin_pb2) | vars(auth_pb2))[f"{method}Request"](**fields))
 
 
 @pytest.fixture(scope="module")
@@ -168,3 +168,37 @@ def test_deleting_all_keys_needs_its_right_and_leaves_a_lasting_event(node: Node
     flushed, dropped = [line for line in shown.splitlines() if "restore_before=" in line]
     assert {"namespace_flushed", "namespace=shop", "user=ada"} <= set(flushed.split())
     assert {"namespace_dropped", "namespace=shop", "user=root"} <= set(dropped.split())
+
+
+def test_the_administrator_of_a_namespace_restores_and_converts_it(node: Node, run: Run, tmp_path: Path) -> None:
+    """That holds for the longest name too. The drops of what is left offer no time to restore from."""
+    root = {"RAFTCACHE_ENDPOINTS": node.address, "RAFTCACHE_USER": "root", "RAFTCACHE_PASSWORD": "root's password"}
+    name = "n" * 64
+    for environ, line in [
+        (root, f"auth role grant m --admin --namespace {name}"),
+        (ADA, f"namespace create {name}"),
+        (ADA, f"put k v --namespace {name}"),
+        (root, f"backup save {tmp_path}/backups"),
+        (ADA, f"del k --namespace {name}"),
+        (ADA, f"backup restore {tmp_path}/backups --namespace {name} --yes"),
+        (ADA, f"namespace convert {name} --pinned"),
+        (ADA, f"get k --namespace {name}.old"),
+        (ADA, f"namespace drop {name}.old --yes"),
+    ]:
+        result = run(*line.split(), env=root | environ)
+        assert 0 == result.exit_code, result.output
+    shown = run("events", "--event", "namespace_dropped", "--search", name, env=root).stdout
+    assert [False, False] == ["restore_before" in line for line in shown.splitlines()]
+    assert "reserved" in run("namespace", "create", "mine.old", env=root).stderr
+
+
+def test_a_writer_of_all_namespaces_cannot_change_a_temporary_one(node: Node) -> None:
+    """The keys of such a user are not checked one by one."""
+    name = "default.restoring-0123abcd"
+    administer(node, "CreateNamespace", name=name)
+    administer(node, "AddUser", name="writer", roles=["readwrite"], password=PASSWORD.encode())
+    with Client(node.address, user="writer", password=PASSWORD, namespace=name) as rc:
+        with pytest.raises(PermissionDenied):
+            rc.put("planted", b"v")
+        results = rc.batch([ops.put(f"planted {number}", b"v") for number in range(50)])
+        assert {PermissionDenied} == set(map(type, results))

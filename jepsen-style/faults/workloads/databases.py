@@ -16,10 +16,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 
 GUEST_SHARE = 0.1
-GUEST_NAMESPACES = (NAMESPACE, NAMESPACE, f"{NAMESPACE}.old", "default")
-"""What guests try to read, besides the copy of a conversion. A right belongs to a name, so it must not follow the keys
-when they get another one.
-"""
+GUEST_NAMESPACES = (NAMESPACE, NAMESPACE, "default")
+"""What guests try to read, besides the copy of a conversion, which is for administrators alone."""
 
 
 class Database(Workload):

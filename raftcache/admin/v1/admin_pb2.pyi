@@ -2109,7 +2109,9 @@ class CreateNamespaceRequest(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """1 to 64 of `a-z 0-9 _ . -`, beginning with a letter or digit."""
+    """1 to 64 of `a-z 0-9 _ . -`, beginning with a letter or digit. A reserved suffix may follow: `.old`, or `.replaced-`,
+    `.restoring-` or `.converting-` with eight hexadecimal digits. Rights then follow from the name before it.
+    """
     pinned_slot: _builtins.int
     """The slot of a namespace of `NAMESPACE_KIND_PINNED`, as a restore needs it. If unset, it lies in a shard with the fewest
     pinned namespaces.

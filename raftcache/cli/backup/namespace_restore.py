@@ -44,8 +44,6 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
-TEMPORARY_MARK, REPLACED_MARK = ".restoring-", ".replaced-"
-_LEFTOVER = re.compile(r".*\.((restoring|replaced|converting)-[0-9a-f]{8}|old)")
 ATTEMPTS_MAX = 3
 """The most attempts to restore a namespace when outages interrupt it. Each attempt may write all keys."""
 OUTAGE_ERRORS = (AmbiguousResult, DeadlineExceeded, OutcomeUnknown, Unavailable)
@@ -65,7 +63,7 @@ class RestoredNamespace:
 
 def matches(patterns: Sequence[str], name: str) -> bool:
     """Returns whether one of `patterns` selects a namespace. Wildcards skip what restores and conversions have left."""
-    return name in patterns or (not _LEFTOVER.fullmatch(name) and any(fnmatchcase(name, each) for each in patterns))
+    return name in patterns or (base_name(name) == name and any(fnmatchcase(name, each) for each in patterns))
 
 
 class NamespaceRestorer:
@@ -146,7 +144,7 @@ class NamespaceRestorer:
                 settings = existing[name].settings if name in existing else saved_settings(saved)
                 pinned = settings.kind == admin_pb2.NAMESPACE_KIND_PINNED
                 temporary = create_temporary_namespace(
-                    admin, name, mark=TEMPORARY_MARK, pinned=pinned, existing=list(existing)
+                    admin, name, mark=RESTORING_MARK, pinned=pinned, existing=list(existing)
                 )
                 cleanup.callback(drop_temporary_namespace, admin, temporary)
                 try:
@@ -198,7 +196,7 @@ class NamespaceRestorer:
         # Clients may have created or filled the namespace meanwhile.
         present = [each for each in _existing(admin).values() if each.name == name]
         self._confirm(present)
-        old_name = REPLACED_MARK.join(temporary.rsplit(TEMPORARY_MARK, 1))
+        old_name = REPLACED_MARK.join(temporary.rsplit(RESTORING_MARK, 1))
         # The effect of a write that is retried across this step stays behind, so the restored keys get it at most once.
         request = admin_pb2.ReplaceNamespaceRequest(
             name=name, replacement=temporary, replacement_number=filled.number, old_name=old_name, ignore_retries=True

@@ -19,6 +19,7 @@ from raftcache.cli.transfer.convert import convert_namespace
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
+from raftcache.ids import base_name
 
 NONE = "none"
 HIDDEN = "hidden"
@@ -104,6 +105,8 @@ def create(name: str, pinned: bool | None, settings: admin_pb2.NamespaceSettings
     raftcache namespace create sessions --max-bytes 4GiB --evict s3fifo --default-ttl 1h
     raftcache namespace create redis-1 --sharded
     """
+    if (base := base_name(name)) != name:
+        raise click.UsageError(f"the name {name} is reserved for restores and conversions of {base}")
     if pinned is not None:
         settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     changed = _change(admin_pb2.CreateNamespaceRequest(name=name, settings=settings), target)

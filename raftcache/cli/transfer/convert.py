@@ -27,7 +27,7 @@ from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import RaftCacheError, RetriesPending
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
+from raftcache.ids import CONVERTING_MARK, OLD_SUFFIX
 
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
 WAIT_SLACK_NS = 20_000 * NS_PER_MS
@@ -40,7 +40,7 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
 
     Raises: `CliError`, `RaftCacheError`.
     """
-    old = f"{name}.old"
+    old = name + OLD_SUFFIX
     kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     if name in ("", "default"):
         raise CliError("the default namespace is always sharded", code=ExitCode.USAGE)
@@ -52,10 +52,8 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
         if old in existing:
             hint = f"if you need none of its keys: raftcache namespace drop {old} --yes"
             raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
-        if len(old) > NAMESPACE_NAME_BYTES_MAX:
-            raise CliError(f"the original would become {old}, which is too long a name", code=ExitCode.USAGE)
         _check_space(original)
-        temporary = create_temporary_namespace(admin, name, mark=".converting-", pinned=pinned, existing=existing)
+        temporary = create_temporary_namespace(admin, name, mark=CONVERTING_MARK, pinned=pinned, existing=existing)
         try:
             note(f"copying the keys into {temporary}")
             _copy_keys(admin, source=replace(target, namespace=name), temporary=replace(target, namespace=temporary))

@@ -10,7 +10,6 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import note
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
 
 
 def create_temporary_namespace(admin: AdminClient, name: str, *, mark: str, pinned: bool, existing: list[str]) -> str:
@@ -20,8 +19,7 @@ def create_temporary_namespace(admin: AdminClient, name: str, *, mark: str, pinn
     """
     for other in (each for each in existing if mark in each):
         note(f"{other} belongs to another command; if that has ended: raftcache namespace drop {other} --yes")
-    suffix = mark + secrets.token_hex(4)
-    request = admin_pb2.CreateNamespaceRequest(name=name[: NAMESPACE_NAME_BYTES_MAX - len(suffix)] + suffix)
+    request = admin_pb2.CreateNamespaceRequest(name=name + mark + secrets.token_hex(4))
     request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     admin.call_with_retries(request)
     return request.name

@@ -436,9 +436,3 @@ def test_a_conversion_never_uses_the_copy_of_a_killed_one(space: Space, monkeypa
     space.client.delete("deleted")
     assert f"drop {left} --yes" in output_of(space.endpoints, "namespace", "convert", space.name, "--pinned")
     assert ("pinned", [b"h"]) == (space.described()[space.name]["kind"], space.keys())
-
-
-def test_a_name_without_room_for_its_suffix_is_refused_before_the_copy(space: Space) -> None:
-    """The conversion would otherwise fail only in its last step."""
-    space.cli("namespace", "create", "n" * 61)
-    assert "copying" not in space.cli("namespace", "convert", "n" * 61, "--pinned", code=ExitCode.USAGE)
