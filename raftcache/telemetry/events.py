@@ -113,6 +113,8 @@ class EventFilter:
     shard: int | None = None
     search: str = ""
     """Text that the name or a field's value must contain, in any case."""
+    search_peers: tuple[str, ...] = ()
+    """The ids of the nodes whose names contain `search`. A `peer` field may store the id, and is shown as the name."""
     limit: int = LIMIT_DEFAULT
     repeats_max: int = 0
     """If not 0, the most events of one name and subject. `limit` then leaves out the most frequent names first."""
@@ -140,7 +142,11 @@ class EventFilter:
                 not self.node or not {event.node_name, str(event.node), event.fields.get("peer")}.isdisjoint(self.node)
             )
             and (self.shard is None or self.shard in event.shards)
-            and (not self.search or self.search.lower() in " ".join([event.name, *event.fields.values()]).lower())
+            and (
+                not self.search
+                or self.search.lower() in " ".join([event.name, *event.fields.values()]).lower()
+                or event.fields.get("peer") in self.search_peers
+            )
         )
 
     def apply_limits(self, events: Mapping[str, JournalEvent]) -> list[str]:

@@ -32,8 +32,9 @@ class DiagnosticsAdmin:
         metadata = self._node.require_engine().metadata
         names = {str(node): entry.name for node, entry in metadata.nodes.items()}
         node = next((pair for pair in names.items() if set(pair) & set(wanted.node)), wanted.node)
+        peers = tuple(peer for peer, name in names.items() if wanted.search and wanted.search.lower() in name.lower())
         sources = self._sources(metadata)
-        responses = await self._peers.call_all(sources, LIST_EVENTS, replace(wanted, node=node))
+        responses = await self._peers.call_all(sources, LIST_EVENTS, replace(wanted, node=node, search_peers=peers))
         lines, matching = set[str](), Counter[str]()
         for selected, counts in responses.values():
             lines.update(selected)

@@ -41,6 +41,7 @@ def test_the_command_and_the_console_filter_alike(nodes: InProcessCluster, run: 
         ({"event": "loop_stalled"}, {"loop_stalled": 100}, {"loop_stalled": 200}),
         ({"level": "error"}, {"node_down": 1}, {}),
         ({"node": "n3"}, DEATH, {}),
+        ({"search": "N3"}, DEATH, {}),
         ({"search": "refused"}, {"peer_unreachable": 1}, {}),
     ):
         printed = run("events", "-ojson", *(f"--{name}={value}" for name, value in query.items())).stdout

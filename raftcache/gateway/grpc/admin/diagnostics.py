@@ -30,6 +30,7 @@ class DiagnosticsService:
             names=tuple(request.names),
             excluded_names=tuple(request.excluded_names),
             node=(request.node,) if request.node else (),
+            search_peers=(),
             limit=request.limit or LIMIT_DEFAULT,
         )
         found = await self._admin.diagnostics.events(wanted)
