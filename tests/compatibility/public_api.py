@@ -1,5 +1,6 @@
 """The baselines of the Python API, the settings and the commands."""
 
+import dis
 import inspect
 import re
 from collections.abc import Mapping
@@ -11,6 +12,7 @@ import click
 import raftcache
 from raftcache.catalog.settings import DEFAULTS, SETTINGS
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.client.caching.decorator import CachedFunction, CacheInfo
 from raftcache.config.load import public_fields
 from raftcache.config.settings import setting_of
 from raftcache.node.admin.findings import NOTICES, PROBLEMS
@@ -21,6 +23,10 @@ _PROTOCOLS = re.compile(r"__(init|call|bool|len|a?(enter|exit|iter|next))__")
 """The special methods that programs use."""
 _CREATED_BY_PROGRAMS = ("Client", "AsyncClient", "Cache", "Codec", "Guard", "Tls")
 """The classes whose constructors are public. The client creates the others, so a result may gain a field."""
+_INTERNAL = re.compile(
+    r".*(_flow|\.(beyond|case|check_not_reentered|sent_by_node)|\.Operation\.(kind|message|parse_result|size))"
+)
+"""Members without an underscore that only the client itself uses."""
 _PLAIN = (str, bytes, int, float, tuple, type(None))
 """The types of defaults whose `repr` is the same in every process."""
 
@@ -41,13 +47,20 @@ def python_api(thing: Any = raftcache, name: str = "raftcache") -> Baseline:
             each for base in declaring for each in vars(base) if not each.startswith("_") or _PROTOCOLS.match(each)
         ]
         members += [each.name for each in fields(thing) if not each.name.startswith("_")] if is_dataclass(thing) else []
+        for base in declaring:
+            if inspect.isfunction(constructor := vars(base).get("__init__")):
+                stored = [each.argval for each in dis.get_instructions(constructor) if each.opname == "STORE_ATTR"]
+                members += [each for each in stored if not each.startswith("_")]
         found[name] = {"bases": public} | ({"exactly": list(thing._fields)} if issubclass(thing, tuple) else {})
         if thing.__name__ not in _CREATED_BY_PROGRAMS:
             members = [each for each in members if each != "__init__"]
     elif inspect.isfunction(thing) or inspect.ismethod(thing):
         found[name] = _signature(thing)
+    if thing is raftcache.cached:
+        found |= python_api(CachedFunction, f"{name}()") | python_api(CacheInfo, f"{name}().cache_info()")
     for member in members:
-        found |= python_api(getattr(thing, member, None), f"{name}.{member}")
+        if not _INTERNAL.fullmatch(f"{name}.{member}"):
+            found |= python_api(getattr(thing, member, None), f"{name}.{member}")
     return found
 
 

@@ -103,6 +103,13 @@ def test_baselines_of_a_released_version_are_not_recorded_again(monkeypatch: pyt
     assert [True, False] == [recorder.is_released(version) for version in ("0.1.0.dev0", "99.0.0.dev0")]
 
 
+def test_the_python_baseline_has_what_programs_use() -> None:
+    """That includes the methods of a cached function, whose class is not exported."""
+    names = public_api.python_api().keys()
+    assert {"raftcache.cached().invalidate", "raftcache.RaftCacheError.metadata"} <= names
+    assert [] == [name for name in names if name.endswith("_flow")]
+
+
 # --- Deliberate breaks ------------------------------------------------------------------------------------------------
 
 A, B, NEW = ("a", int), ("b", int), ("c", int, 0)
