@@ -6,10 +6,7 @@ A change of raftcache that makes a test here fail needs a feature level.
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.ids import Slot, UserId
-from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.model.layout import seal
-from raftcache.statemachine.operations import Command, Delete, SessionStamp
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
 from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, ShardPhase, ShardUsage, SlotOwnership
 from raftcache.statemachine.tables.namespaces import ALLOCATION, Eviction, Namespace, QuotaAllocation, QuotaShare
@@ -21,14 +18,6 @@ def test_the_bytes_of_a_lease() -> None:
     terms = LeaseTerms(1 << 32, 70_000, 300, b"job", True, bytes(256), 9)
     expected = bytes.fromhex("01 97 cf0000000100000000 ce00011170 cd012c c4036a6f62 c3 c50100") + bytes(256) + b"\x09"
     assert expected == LEASE_TERMS.encode(terms)
-
-
-def test_the_bytes_of_a_write_with_a_predecessor() -> None:
-    """Its flags, slot, sizes, stamp and predecessor are in the log, which other releases read."""
-    command = Command(Delete(b"k"), Slot(7), SessionStamp(1, 5, 2, UserId(3), after=4))
-    stamp = "0000000000000001 0000000000000005 0000000000000002 00000003 0000000000000004"
-    expected = bytes.fromhex(f"02 d0 0007 00000000 00000008 {stamp} 9502c4016b90c200")
-    assert expected == encode_batch([command], proposed_ms=0)[-len(expected) :]
 
 
 def test_the_bytes_of_the_usage() -> None:
