@@ -2475,9 +2475,6 @@ class CopyShardRequest(_message.Message):
     _response_type: CopyShardResponse
 
     OF_FIELD_NUMBER: _builtins.int
-    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
-    bytes_per_second: _builtins.int
-    """Ignored: the node reads its state as fast as ReadCopy is called."""
     @_builtins.property
     def of(self) -> Global___CopyOf:
         """The copy to make."""
@@ -2486,11 +2483,10 @@ class CopyShardRequest(_message.Message):
         self,
         *,
         of: Global___CopyOf | None = ...,
-        bytes_per_second: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_second", b"bytes_per_second", "of", b"of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["of", b"of"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
