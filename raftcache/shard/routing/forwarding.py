@@ -60,7 +60,9 @@ def encode_requests(
                 encode_operation(request.operation),
                 None if request.slot == SHARD_WIDE else request.slot,
                 min(max(0, (request.deadline_ns - now_ns) // NS_PER_MS), 0xFFFFFFFF),
-                None if stamp is None else (stamp.session, stamp.sequence, stamp.first_unacked, stamp.user),
+                None
+                if stamp is None
+                else (stamp.session, stamp.sequence, stamp.first_unacked, stamp.user, stamp.after),
                 request.consistency is Consistency.STALE,
                 request.ordered,
                 request.pipelined,
@@ -68,7 +70,6 @@ def encode_requests(
                 request.namespaces_epoch,
                 spans[request].traceparent() if spans and request in spans else "",
                 request.idempotency,
-                0 if stamp is None else stamp.after,
             )
         )
     return FORWARDED_REQUESTS.encode((FORMAT, shard, forwarded))
@@ -97,7 +98,7 @@ def decode_requests(
                 slot=SHARD_WIDE if slot is None else slot,
                 deadline_ns=now_ns + each.timeout_ms * NS_PER_MS,
                 shard=shard,
-                stamp=None if stamp is None else SessionStamp(stamp[0], stamp[1], stamp[2], stamp[3], each.after),
+                stamp=None if stamp is None else SessionStamp(stamp[0], stamp[1], stamp[2], stamp[3], stamp[4]),
                 consistency=Consistency.STALE if each.is_stale else Consistency.LINEARIZABLE,
                 local_only=True,
                 ordered=each.ordered,

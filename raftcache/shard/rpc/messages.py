@@ -31,7 +31,8 @@ class ForwardedRequest(Packed, gc=False):
     slot: Annotated[Slot, Meta(ge=0, lt=SLOT_COUNT)] | None
     """The request's slot, or None if it concerns the whole shard (`SHARD_WIDE`)."""
     timeout_ms: U32
-    stamp: tuple[U64, U64, U64, Unsigned32[UserId]] | None
+    stamp: tuple[U64, U64, U64, Unsigned32[UserId], U64] | None
+    """The fields of the `SessionStamp`."""
     is_stale: bool
     ordered: bool
     pipelined: bool
@@ -39,8 +40,6 @@ class ForwardedRequest(Packed, gc=False):
     namespaces_epoch: U64
     traceparent: Annotated[str, Meta(max_length=55)]
     idempotency: Annotated[IdempotencyToken, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)] | None
-    after: U64 = 0
-    """The stamp's predecessor."""
 
 
 class ForwardedReply(Packed, gc=False):
