@@ -91,13 +91,16 @@ class NamespacePermissions:
         """Whether the user may read or write at least one key of the namespace."""
         self.admin: bool = any(grant.access is Access.ADMIN for grant in grants)
         """Whether the user may create, change and drop the namespace."""
-        self.forbidden_flush: str = ""
-        """Empty if the user may flush the namespace, and otherwise words that complete "user NAME may not ..."."""
-        if not self.writable.everything:
-            self.forbidden_flush = f"write all keys in namespace '{namespace}'"
-        elif not any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in matching):
-            advice = f"raftcache auth role grant ROLE --flush --namespace {base}"
-            self.forbidden_flush = f"flush namespace '{namespace}' (`{advice}`)"
+        self.flush_granted: bool = any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in matching)
+        self.forbidden_flush: str = forbidden_flush(namespace, self.writable, granted=self.flush_granted)
+
+
+def forbidden_flush(namespace: str, writable: PrefixSet, *, granted: bool) -> str:
+    """Returns "" if a user may flush the namespace, and otherwise words that complete "user NAME may not ..."."""
+    if not writable.everything:
+        return f"write all keys in namespace '{namespace}'"
+    advice = f"raftcache auth role grant ROLE --flush --namespace {base_name(namespace)}"
+    return "" if granted else f"flush namespace '{namespace}' (`{advice}`)"
 
 
 class Permissions:

@@ -29,15 +29,14 @@ class KeyRights:
         readable: PrefixSet,
         writable: PrefixSet,
         publishable: PrefixSet,
-        forbidden_flush: str,
+        flush_granted: bool,
     ) -> None:
         self.user = user
         self.namespace = namespace
         self.readable = readable
         self.writable = writable
         self.publishable = publishable
-        self.forbidden_flush = forbidden_flush
-        """See `NamespacePermissions.forbidden_flush`."""
+        self.flush_granted = flush_granted
         self._all_keys: bool = readable.everything and writable.everything
 
     def forbidden_on_keys(self, command: RedisCommand[Any], arguments: list[bytes], keys: list[bytes]) -> str:
@@ -64,13 +63,13 @@ class KeyRights:
     def encode(self) -> bytes:
         """Serializes the rights, to be sent along with a script to the shard's leader."""
         readable, writable, publishable = self.readable.prefixes, self.writable.prefixes, self.publishable.prefixes
-        return KEY_RIGHTS.encode((self.user, self.namespace, readable, writable, publishable, self.forbidden_flush))
+        return KEY_RIGHTS.encode((self.user, self.namespace, readable, writable, publishable, self.flush_granted))
 
 
 def decode_key_rights(data: bytes) -> KeyRights:
     """Parses the result of `KeyRights.encode`. Empty `data` allows nothing. Raises: `MalformedBytes`."""
-    user, namespace, readable, writable, publishable, forbidden_flush = (
-        KEY_RIGHTS.decode(data) if data else ("", "", [], [], [], "flush")
+    user, namespace, readable, writable, publishable, flush_granted = (
+        KEY_RIGHTS.decode(data) if data else ("", "", [], [], [], False)
     )
     return KeyRights(
         user,
@@ -78,5 +77,5 @@ def decode_key_rights(data: bytes) -> KeyRights:
         readable=PrefixSet(readable),
         writable=PrefixSet(writable),
         publishable=PrefixSet(publishable),
-        forbidden_flush=forbidden_flush,
+        flush_granted=flush_granted,
     )

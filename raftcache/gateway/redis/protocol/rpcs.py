@@ -21,9 +21,9 @@ CommandsPiece = tuple[bool, list[list[bytes]], bool]
 FETCH_COMMANDS: Final = Rpc(150, tuple[int, int], CommandsPiece, timeout_ms=10_000)
 """Asks the sender of a leader call for a piece of its commands. The request is `(LeaderCall.transfer, piece number)`."""
 
-KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes], str])
+KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes], bool])
 """The format of the `KeyRights` in a leader call: `(user, namespace, readable prefixes, writable prefixes, publishable
-prefixes, forbidden flush)`.
+prefixes, flush granted)`.
 """
 
 # --- Broadcasts -------------------------------------------------------------------------------------------------------

@@ -315,7 +315,7 @@ class ClientAccess:
                 readable=allowed.readable,
                 writable=allowed.writable,
                 publishable=permissions.publishable,
-                forbidden_flush=allowed.forbidden_flush,
+                flush_granted=allowed.flush_granted,
             )
             self._key_rights = rights
         return rights

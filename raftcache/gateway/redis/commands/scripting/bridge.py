@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftcache.auth.permissions import forbidden_flush
 from raftcache.errors import RaftCacheError, ScriptKilled
 from raftcache.gateway.redis.commands.scripting.sources import Script
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
@@ -226,7 +227,7 @@ def _forbidden(rights: KeyRights, command: RedisCommand[Any], arguments: list[by
         _, channel, _ = arguments
         return rights.forbidden_on_channel(channel)
     if command.needs is RequiredRight.FLUSH_DATABASE:
-        return rights.forbidden_flush
+        return forbidden_flush(rights.namespace, rights.writable, granted=rights.flush_granted)
     return "" if command.needs is RequiredRight.USER or command.lists_keys else "run this command in a script"
 
 
