@@ -247,13 +247,12 @@ def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
     """Returns a namespace as a JSON document. Its statistics are None if the user may not see them."""
     settings = as_document(
         found.settings,
-        counts=True,
-        nullable=("default_ttl_ms",),
+        default_ttl_ms=found.settings.default_ttl_ms or None,
         kind="pinned" if found.HasField("pinned_slot") else "sharded",
         eviction=admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
     )
     hidden = COUNTS if found.statistics_hidden else ()
-    return as_document(found, counts=True, nullable=hidden, omit=("settings", "version", "number")) | settings
+    return as_document(found, nullable=hidden, omit=("settings", "version", "number")) | settings
 
 
 def _overview_table(documents: list[dict[str, Any]]) -> str:
@@ -261,7 +260,7 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
     rows = []
     for each in documents:
         ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE
-        counts = [HIDDEN if each[name] is None else each[name] for name in COUNTS[2:]]
+        counts = [HIDDEN if each[name] is None else int(each[name]) for name in COUNTS[2:]]
         rows.append((each["name"], each["kind"], *_usage_cells(each), each["eviction"], ttl, *counts))
     headings = ("NAME", "KIND", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
     limited = [each for each in documents if each["limited_by"]]
@@ -272,8 +271,10 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
     """Returns the cells for the keys and bytes of a namespace or shard, as "USED of LIMIT" where there is a limit."""
 
-    def cell(used: int | None, limit: int | None, as_text: Callable[[int], str]) -> str:
-        return (HIDDEN if used is None else as_text(used)) + ("" if limit is None else f" of {as_text(limit)}")
+    def cell(used: str | None, limit: str | None, as_text: Callable[[int], str]) -> str:
+        return (HIDDEN if used is None else as_text(int(used))) + (
+            "" if limit is None else f" of {as_text(int(limit))}"
+        )
 
     return cell(document["keys"], document["keys_max"], str), cell(
         document["used_bytes"], document["bytes_max"], format_bytes

@@ -62,7 +62,7 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
     except ConfigError as error:
         others = error.metadata.get("others", "").splitlines()
         if output == JSON:
-            write_json("config-check", {"ok": False, "problem": error.message, "problems": [error.message, *others]})
+            write_json("config-check", {"ok": False, "problems": [error.message, *others]})
         lines = [f"also {other}" for other in others]
         hint = "\n".join([*lines, "`raftcache config sample` explains every setting"])
         raise CliError(error.message, code=ExitCode.FAILURE, hint=hint) from None

@@ -66,15 +66,13 @@ def as_document(
     *,
     nullable: tuple[str, ...] = (),
     omit: tuple[str, ...] = (),
-    counts: bool = False,
     **given: object,
 ) -> Document:
     """Converts a protobuf message to a JSON document. Fields in `omit` are left out, and `given` replaces or adds
     fields.
 
     An unset optional field becomes None, and so does a field in `nullable` that is 0 or empty. 64-bit integers become
-    strings; set `counts` to keep them as numbers if they all stay below 2**53. A bytes field must be in `given` or
-    `omit`, because it may hold a secret.
+    strings. A bytes field must be in `given` or `omit`, because it may hold a secret.
     """
     document: Document = {}
     for field in message.DESCRIPTOR.fields:
@@ -84,23 +82,21 @@ def as_document(
         if name in given or (field.has_presence and not message.HasField(name)) or (name in nullable and not value):
             document[name] = None
         else:
-            document[name] = _json_value(field, value, counts=counts)
+            document[name] = _json_value(field, value)
     return document | given
 
 
-def _json_value(field: Any, value: Any, *, counts: bool) -> object:
-    """Converts the value of a protobuf field, or one of its elements, to JSON. `field` is the field's descriptor.
-    64-bit integers become strings, unless `counts` says that they are small enough for JSON numbers.
-    """
+def _json_value(field: Any, value: Any) -> object:
+    """Converts the value of a protobuf field, or one of its elements, to JSON. `field` is the field's descriptor."""
     assert field.type != field.TYPE_BYTES, f"{field.full_name} may hold a secret"
     if isinstance(value, Mapping):
         values = field.message_type.fields_by_name["value"]
-        return {key: _json_value(values, value[key], counts=counts) for key in sorted(value)}
+        return {key: _json_value(values, value[key]) for key in sorted(value)}
     if isinstance(value, MutableSequence):
-        return [_json_value(field, each, counts=counts) for each in value]
+        return [_json_value(field, each) for each in value]
     if field.message_type is not None:
-        return as_document(value, counts=counts)
-    return str(value) if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64) and not counts else value
+        return as_document(value)
+    return str(value) if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64) else value
 
 
 def note(text: str) -> None:

@@ -80,8 +80,8 @@ def test_a_document_has_every_field_of_its_message() -> None:
     assert {"description": "", "jobs": ["7"], "labels": {"zone": "a"}} == as_document(replaced)
     released = admin_pb2.ReleaseCopyRequest(of=admin_pb2.CopyOf(backup=1, shard=2))
     assert {"of": {"backup": "1", "shard": 2, "node": "0"}} == as_document(released)
-    assert {"age_ms": 0, "interval_ms": None, "undeleted": None} == as_document(
-        admin_pb2.ReportBackupRequest(age_ms=0), counts=True
+    assert {"age_ms": "0", "interval_ms": None, "undeleted": None} == as_document(
+        admin_pb2.ReportBackupRequest(age_ms=0)
     )
     changed = as_document(replaced, nullable=("description",), omit=("labels",), jobs=1, more=2)
     assert {"description": None, "jobs": 1, "more": 2} == changed

@@ -309,7 +309,7 @@ def test_a_namespace_is_converted_in_both_directions(space: Space) -> None:
     for kind in ("pinned", "sharded"):
         space.cli("namespace", "convert", name, f"--{kind}")
         new, old = (space.described()[each] for each in (name, f"{name}.old"))
-        assert (kind, 1000, 3, 3) == (new["kind"], new["keys_max"], new["keys"], old["keys"])
+        assert (kind, "1000", "3", "3") == (new["kind"], new["keys_max"], new["keys"], old["keys"])
         assert [math.inf, 9000, 3600] == [round(entry.ttl, -2) for entry in space.client.scan()]
         assert (b"199", b"v") == (space.redis("LINDEX l -1"), space.client.get("k").value)
         assert "nothing to do" in space.cli("namespace", "convert", name, f"--{kind}")

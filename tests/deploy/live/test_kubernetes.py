@@ -135,7 +135,7 @@ def test_django_and_celery_work_by_the_guide(sandbox: Sandbox, release: HelmRele
     sandbox.run(f"""{python} -c 'from tasks import *; cache.set("greeting", "hello", None)'""")
     assert "hello\n" == sandbox.run(read_in_worker)
     listed = json.loads(sandbox.run(f"{guide('Find the hit ratio')[0].strip()} -o json"))["namespaces"]
-    assert [(1, "s3fifo")] == [(each["hits"], each["eviction"]) for each in listed if each["name"] == "redis-0"]
+    assert [("1", "s3fifo")] == [(each["hits"], each["eviction"]) for each in listed if each["name"] == "redis-0"]
 
     count_backups = f"kubectl exec deploy/raftcache-backup -- raftcache backup list {backup['s3']['url']} | wc -l"
     sandbox.wait_for(count_backups)
