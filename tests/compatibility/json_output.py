@@ -47,9 +47,9 @@ lock held
 import empty.jsonl
 namespace create cache --max-keys 10 --max-bytes 100MiB --evict lru --default-ttl 1h
 namespace set cache --max-keys 20
+namespace convert cache --pinned
 namespace show cache
 namespace list
-namespace convert cache --pinned
 namespace drop cache --yes
 backup expect 1h
 backup keygen key
@@ -57,14 +57,16 @@ backup save backups --key-file key
 backup list backups --key-file key
 backup verify backups --key-file key
 backup restore backups --key-file key --namespace default --into copy
+backup restore backups --key-file key --namespace default --yes
 node join {second}
 node remove n2 --dry-run
 node decommission n2 --dry-run
 node label n2 --rack r --dry-run
+node label n2 --zone z --rack r --host h --yes --wait
 shard locate k
 shard split 1 --dry-run
 shard replicas move 1 n1 n2 --dry-run
-shard replicas add 1 n2 --yes --wait
+shard replicas add 1 n2 --yes --wait --job-id added
 shard replicas promote 1 n2 --yes --wait
 shard replicas remove 1 n2 --dry-run
 shard transfer-leader 1 --to n2
@@ -75,9 +77,12 @@ status
 node undrain n2 --wait
 cluster set jobs.moves-max 0
 shard replicas add 0 n2 --yes --job-id open
+status --timeout 2m
 jobs list
 jobs show open
 jobs cancel open
+jobs list --ended
+jobs show added
 events
 doctor
 cluster top --count 1
@@ -89,11 +94,11 @@ config show --diff
 certs ca --dir certs
 certs node n1 --host localhost --dir certs
 certs client ada --dir certs
-auth role create team --read --namespace default --prefix p
+auth role create team --read --namespace default --prefix p --channels c --scripts
 auth role grant team --write --namespace default --prefix p
 auth role show team
 auth role list
-auth user add ada --role admin --new-password-file password
+auth user add ada --role admin --certificate ada --new-password-file password
 auth user add bob --generate-password
 auth user grant bob team
 auth user password bob --generate-password
