@@ -21,10 +21,13 @@ SIZES = {"small": 2, "paged": 140}
 """The elements of a collection that fits into its root, and of one that needs pages."""
 
 
-def redis_at(node: Node) -> Redis:
+def redis_at(node: Node, database: int = 0) -> Redis:
     """Returns a client of the node's Redis port that repeats no command."""
     return Redis.from_url(
-        f"redis://{node.settings['listen.redis']}", protocol=2, retry=Retry(NoBackoff(), 0), socket_timeout=120
+        f"redis://{node.settings['listen.redis']}/{database}",
+        protocol=2,
+        retry=Retry(NoBackoff(), 0),
+        socket_timeout=120,
     )
 
 

@@ -10,11 +10,17 @@ from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
 
-from raftcache import Cache, Client
+import pytest
+
+from raftcache import Cache, Client, Fenced, Guard, LeaseExpired, QuotaExceeded, ops, when
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.target import Target
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.verify import survey_log
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.model.result_codec import encode_cached_result
+from raftcache.statemachine.model.results import Failure
 from raftcache.statemachine.operations import TAG_BY_OPERATION, PutMany
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.storage.fs.disk import OsDisk
@@ -94,11 +100,13 @@ def replay(data: Path) -> Baseline:
     checkpoints = {(each.checkpoint.index, each.checkpoint.state_hash) for each in manifests(data).values()}
     for number, entries in _logs(data).items():
         shard = Shard(shard=1) if number == 1 else Shard(shard=number, ranges=(), phase=ShardPhase.FILLING)
-        reaches_checkpoint = False
+        reaches_checkpoint, refusals = False, set()
         machine, results, states = shard.machine, sha256(), sha256()
         for entry in entries:
             if entry.kind is EntryKind.COMMANDS:
-                results.update(b"".join(map(encode_cached_result, machine.apply(entry.index, entry.term, entry.data))))
+                applied = machine.apply(entry.index, entry.term, entry.data)
+                results.update(b"".join(map(encode_cached_result, applied)))
+                refusals |= {each.reason for each in applied if isinstance(each, Failure)}
             elif entry.kind is EntryKind.CONFIGURATION:
                 machine.apply_configuration(entry.index, entry.term, entry.data)
             else:
@@ -111,6 +119,7 @@ def replay(data: Path) -> Baseline:
         found[f"shard {number}"] = {"entries": len(entries), "reaches its checkpoint": reaches_checkpoint} | {
             name: digest.hexdigest()[:16] for name, digest in digests.items()
         }
+        found[f"shard {number}"]["refusals"] = sorted(refusals)
     return found
 
 
@@ -126,6 +135,8 @@ def record(release: Path, scratch: Path) -> None:
         run(node, f"backup restore {scratch}/backups")
         sample_data.write(cluster, node, "early")
         _cause_rare_operations(node)
+        _cause_rare_outcomes(node)
+        _flush_and_rename(node)
         _split(node)
         with Client(node.address, timeout=120) as client:
             client.put("leased", b"v", lease=client.grant_lease("leased", ttl=LASTING))
@@ -170,6 +181,43 @@ def _cause_rare_operations(node: Node) -> None:
         keys = [f"many {number}" for number in range(100)]
         redis.pipeline().mset(dict.fromkeys(keys, "v")).rpush("garbage", *keys * 20).execute()
         redis.pipeline().delete("garbage", *keys).execute()
+
+
+def _cause_rare_outcomes(node: Node) -> None:
+    """Has the node log writes with predecessors, a failed condition, a fenced write and a write beyond a quota."""
+    run(node, "namespace create full --max-keys 2")
+    with Client(node.address, namespace="full", timeout=120) as client:
+        client.batch([ops.put("k", b"1"), ops.incr("k"), ops.append("k", b"3")])
+        assert not client.txn([when.absent("k")], then=[ops.delete("k")], otherwise=[ops.incr("k")]).succeeded
+        client.put("guarded", b"v", guard=Guard("lock", 1 << 60))
+        for token in (1 << 59, 1):  # The second is below the namespace's token floor.
+            with pytest.raises(Fenced):
+                client.put("guarded", b"w", guard=Guard("lock", token))
+        with pytest.raises(QuotaExceeded):
+            client.put("third", b"v")
+
+
+def _flush_and_rename(node: Node) -> None:
+    """Has the node log FLUSHDB, a keep-alive after it, SWAPDB, and a replacement of `default` and its reversal."""
+    with sample_data.redis_at(node, database=1) as redis:
+        redis.set("flushed", "v")
+        with Client(node.address, namespace="redis-1", timeout=120) as client:
+            lease = client.grant_lease("flushed", ttl=LASTING)
+            redis.flushdb()
+            with pytest.raises(LeaseExpired):
+                client.keep_alive(lease)
+        redis.set("swapped", "v")
+        redis.swapdb(1, 2)
+        assert redis.set("swapped", "w", nx=True)
+    run(node, "namespace create other")
+    for replacement, old_name in (("other", "original"), ("original", "other")):
+        with AdminClient(Target((node.address,), "the fixture", 120)) as admin:
+            admin.send(
+                admin_pb2.ReplaceNamespaceRequest(
+                    name="default", replacement=replacement, old_name=old_name, ignore_retries=True
+                )
+            )
+        run(node, f"put replaced {old_name}")
 
 
 def _split(node: Node) -> None:

@@ -68,6 +68,7 @@ def test_newest_data_directory_has_every_kind_of_operation_and_record(tmp_path: 
     assert [] == stored.missing_operations(data)
     assert any(1 < each.checkpoint < each.log_end for each in DataDirectoryCheck(str(data)).replicas if each.shard)
     assert all(each["reaches its checkpoint"] for each in load(RELEASES[-1], "replay").values())
+    assert {"FENCED", "LEASE_EXPIRED", "QUOTA_EXCEEDED"} <= set(load(RELEASES[-1], "replay")["shard 1"]["refusals"])
     keys: list[bytes] = []
     for directory, manifest in stored.manifests(data).items():
         with closing(CommitReader(manifest.data_path(directory), manifest.checkpoint.root)) as reader:
