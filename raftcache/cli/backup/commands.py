@@ -535,10 +535,11 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
         "tokens": auth.tokens if auth else 0,
         "keys": str(manifest.key_count),
         "namespace_keys": counts and {name: str(keys) for name, keys in counts.items()},
-        "plain_bytes": sum(part.plain_bytes for part in manifest.parts),
-        "stored_bytes": sum(part.stored_bytes for part in manifest.parts),
+        "plain_bytes": str(sum(part.plain_bytes for part in manifest.parts)),
+        "stored_bytes": str(sum(part.stored_bytes for part in manifest.parts)),
     }
 
 
-def _format_size(count: int) -> str:
+def _format_size(digits: str) -> str:
+    count = int(digits)
     return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count / 1e3:.1f} kB"

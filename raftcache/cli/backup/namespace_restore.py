@@ -11,7 +11,6 @@ Rules of this file:
 - A write to a collection cannot be repeated safely. So if a node fails during one, the restore starts again.
 """
 
-import re
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -40,6 +39,7 @@ from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.sync_client import Client
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, PermissionDenied, RaftCacheError, Unavailable
+from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive

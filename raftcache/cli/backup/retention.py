@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftcache.cli.backup.namespace_restore import matches
 from raftcache.cli.toolkit.output import note, plural
+from raftcache.ids import base_name
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
@@ -60,7 +60,7 @@ def _around_largest_loss(backups: list[Backup]) -> list[Backup]:
     for newer, older in pairwise(backups):
         if backups[0].manifest.started_ms - newer.manifest.started_ms < LOSS_KEPT_MS:
             losses = newer.manifest.losses_since(older.manifest)
-            lost = sum(before - after for name, (before, after) in losses.items() if matches(["*"], name))
+            lost = sum(before - after for name, (before, after) in losses.items() if base_name(name) == name)
             if lost > largest:
                 largest, pair = lost, [newer, older]
     return pair
