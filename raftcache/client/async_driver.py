@@ -20,6 +20,7 @@ from raftcache.client.flows.steps import (
     Flow,
     ParallelCalls,
     Pause,
+    Polling,
     Shielded,
     Step,
     WaitFor,
@@ -101,12 +102,10 @@ class AsyncDriver:
         match step:
             case ClientCall():
                 return await self._call(step)
-            case ParallelCalls(calls) if all(call.recheck is None for call in calls):
-                return await self.transport.call_all(calls)
             case ParallelCalls(calls):
-                async with asyncio.TaskGroup() as group:
-                    tasks = [group.create_task(self._call(call), name="raftcache-call") for call in calls]
-                return [task.result() for task in tasks]
+                return await self.transport.call_all(calls)
+            case Polling(flow):
+                await self.transport.poll(flow)
             case Pause(seconds):
                 await asyncio.sleep(seconds)
             case WaitFor(waiter, seconds):

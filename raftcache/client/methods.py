@@ -300,7 +300,8 @@ class SyncMethods:
     ) -> list[Any]:
         """Runs many independent operations, and returns a result or an error for each, in their order.
 
-        The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
+        The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
+        also if some are retried.
         """
         from raftcache.client.flows import calls
 
@@ -315,7 +316,7 @@ class SyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Entry | None]:
-        """Reads many keys of any shards, with one request to each node. Returns the entry of each key, or None. The reads
+        """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
         are not one snapshot.
 
         Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
@@ -731,7 +732,8 @@ class AsyncMethods:
     ) -> list[Any]:
         """Runs many independent operations, and returns a result or an error for each, in their order.
 
-        The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
+        The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
+        also if some are retried.
         """
         from raftcache.client.flows import calls
 
@@ -746,7 +748,7 @@ class AsyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Entry | None]:
-        """Reads many keys of any shards, with one request to each node. Returns the entry of each key, or None. The reads
+        """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
         are not one snapshot.
 
         Raises the error of the first key that could not be read. `batch` returns errors one by one instead.

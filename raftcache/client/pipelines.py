@@ -3,7 +3,9 @@
 import asyncio
 import os
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future
+from queue import SimpleQueue
 from types import TracebackType
 from typing import Self, TypeVar
 
@@ -27,8 +29,8 @@ class Pipeline(PipelineMethods):
         print(get.result())
 
     Each method enqueues an operation, and returns a future of what the client's method of that name would return or
-    raise. It blocks while `window` operations await their response. Operations on one slot take effect in the order in
-    which they were enqueued, also if some are retried.
+    raise. It blocks while `window` operations await their response. The writes of a slot take effect in the order in
+    which they were enqueued, and so do all operations on one key, also if some are retried.
 
     Leaving the block waits for all responses. If an exception ends it, writes that may have been sent fail with
     `AmbiguousResult`, and the other operations with `ClientClosed`. A pipeline is thread-safe. Entering it while it is
@@ -52,8 +54,9 @@ class Pipeline(PipelineMethods):
         try:
             self._state = PipelineState(driver.core, self._timeout, self._window, self._on_room)
             driver.run(self._state.connect())
-            flow = self._state.run(threading.Event)
-            self._sender = threading.Thread(target=driver.run, args=(flow,), name="raftcache-pipeline", daemon=True)
+            self._sender = threading.Thread(
+                target=self._send, args=(self._state,), name="raftcache-pipeline", daemon=True
+            )
             self._sender.start()
         except BaseException:
             self._in_block.release()
@@ -72,8 +75,29 @@ class Pipeline(PipelineMethods):
                 self._state.close()
                 self._sender.join()
         finally:
-            self._state.abort()  # The thread then ends with its current attempt.
+            self._state.abort()  # The threads then end.
             self._in_block.release()
+
+    def _send(self, state: PipelineState) -> None:
+        """Runs the flow. A second thread completes the futures, so that their callbacks delay no request in flight."""
+        deferred: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # The window bounds it.
+
+        def complete() -> None:
+            try:
+                while work := deferred.get():
+                    work()
+            finally:
+                state.abort()
+
+        completer = threading.Thread(target=complete, name="raftcache-pipeline-futures", daemon=True)
+        try:
+            completer.start()
+            self._driver.run(state.run(threading.Event, deferred.put))
+        finally:
+            deferred.put(None)
+            if completer.is_alive():
+                completer.join()
+            state.abort()
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
         """Queues an operation and returns its future. It blocks while the window is full. Raises: `ClientClosed`."""

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Shielded, Step, WaitFor
+from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Polling, Shielded, Step, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
@@ -129,8 +129,8 @@ class SyncDriver:
     def _run_step(self, step: Step) -> Any:
         """Performs one I/O step, and returns the outcome to send to its flow."""
         match step:
-            case ParallelCalls([call]):
-                return [self.transport.call(call, self.run)]
+            case Polling(flow):
+                self.transport.poll(flow)
             case ParallelCalls(calls):
                 return self.transport.call_all(calls, self.run)
             case Pause(seconds):

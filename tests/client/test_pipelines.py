@@ -99,6 +99,23 @@ def test_threads_share_a_pipeline(client: Client, name: str) -> None:
     assert 401 == client.incr(name)
 
 
+def test_a_blocked_callback_delays_no_request(client: Client, name: str) -> None:
+    """Requests in flight hold sequence numbers, for which a callback that uses the client may have to wait."""
+    blocked, written, caller = threading.Event(), threading.Event(), threading.current_thread()
+
+    def block(_: object) -> None:
+        if threading.current_thread() is not caller:
+            blocked.set()
+            written.wait(2 * TIMEOUT_SECONDS)
+
+    with client.pipeline() as pipeline:
+        while not blocked.wait(0.01):
+            pipeline.get(name).add_done_callback(block)
+        pipeline.put(name, b"v")
+        assert any(client.get(name) for _ in range(10_000))
+        written.set()
+
+
 def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
     """An exception in the block propagates at once, and open operations end as ambiguous or as never sent."""
     with pytest.raises(ZeroDivisionError):

@@ -8,7 +8,7 @@ driver (`sync_driver`, `async_driver`) performs the steps.
 - `batch`: sends many operations, grouped by leader.
 - `calls`: the client's other methods, such as scans and range deletes.
 - `leases`: acquires, renews and releases leases and locks.
-- `pipeline_state`: the queue of a pipeline, which it sends in batches.
+- `pipeline_state`: the window and the futures of a pipeline.
 - `retry`: the deadline, backoff and retry decisions of a call, and the state that a client's calls share.
 - `failure`: classifies failed requests as definite or not, and retryable or not.
 - `routes`: chooses the endpoint for a request.

@@ -8,7 +8,7 @@ becomes an iterator, with one flow for each page.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, overload
 
-from raftcache.client.flows.batch import BatchRun
+from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.leases import parse_holder, send_for_lease, send_lease_request
 from raftcache.client.flows.retry import ClientCore, RetryState
 from raftcache.client.flows.routes import parse_shard_map
@@ -79,9 +79,10 @@ def batch(
 ) -> Flow[list[Any]]:
     """Runs many independent operations, and returns a result or an error for each, in their order.
 
-    The batch is not atomic. Operations on one slot take effect in the order given, also if some are retried.
+    The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
+    also if some are retried.
     """
-    return BatchRun(core, operations, timeout, consistency).run()
+    return run_batch(core, operations, timeout, consistency)
 
 
 def get_many(
@@ -92,7 +93,7 @@ def get_many(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Entry | None]]:
-    """Reads many keys of any shards, with one request to each node. Returns the entry of each key, or None. The reads
+    """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
     are not one snapshot.
 
     Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
@@ -103,9 +104,7 @@ def get_many(
     found: list[Any] = [cache is not None and cache.lookup(name) for name in names]
     missed = [at for at, entry in enumerate(found) if entry is False]
     reads = [get(names[at], max_age=max_age) for at in missed]
-    outcomes = yield from BatchRun(
-        core, reads, timeout, consistency if max_age is None else "stale", ordered=False
-    ).run()
+    outcomes = yield from run_batch(core, reads, timeout, consistency if max_age is None else "stale")
     for at, outcome in zip(missed, outcomes, strict=True):
         if isinstance(outcome, RaftCacheError):
             raise outcome

@@ -1,9 +1,9 @@
-"""The queue of a pipeline, and the flow that sends it as one batch after another.
+"""The queue of a pipeline, and the flow that sends it.
 
-    enqueue ──► queue ──► `BatchRun`, which retries and keeps the order ──► a result or an error for each future
+    enqueue ──► queue ──► `BatchSender`, which retries and keeps the order ──► a result or an error for each future
 
 Rules of this file:
-- the operations that are enqueued while a batch runs make up the next one;
+- an idle sender is woken by a new operation, and a busy one takes it within `POLL_SECONDS`;
 - the *window* limits the operations whose futures are not completed. Callers wait while it is full;
 - futures are completed outside of the lock, because their callbacks may block, or use the client.
 """
@@ -11,13 +11,14 @@ Rules of this file:
 from collections.abc import Callable
 from concurrent.futures import InvalidStateError
 from contextlib import nullcontext
+from functools import partial
+from operator import call
 from threading import RLock
 from typing import Any, Protocol
 
-from raftcache.client.flows.batch import BatchRun
+from raftcache.client.flows.batch.sender import BatchSender
 from raftcache.client.flows.calls import ping
 from raftcache.client.flows.retry import ClientCore
-from raftcache.client.flows.sessions import ReservedSequence
 from raftcache.client.flows.steps import Flow, Waiter, WaitFor
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed
 from raftcache.client.model.ops import Operation
@@ -53,7 +54,7 @@ class PipelineState:
         self._lock = RLock()
         self._queue: list[tuple[Operation[Any], FutureLike]] = []
         self._running: dict[int, tuple[Operation[Any], FutureLike]] = {}
-        """The unfinished operations of the current batch, by their position in it."""
+        """The unfinished operations that the sender has, by their position in the pipeline."""
         self._idle: Waiter | None = None
         """The event for which `run` waits while the queue is empty."""
         self._is_closed = False
@@ -103,41 +104,45 @@ class PipelineState:
         if span is not None:
             span.end(self._endpoint, operations=self._enqueued)
 
-    def run(self, new_waiter: Callable[[], Waiter]) -> Flow[None]:
-        """Sends the operations until the pipeline is closed and has none left."""
-        span, ambiguous = self._span, dict[int, ReservedSequence]()
+    def run(self, new_waiter: Callable[[], Waiter], defer: Callable[[Callable[[], None]], None] = call) -> Flow[None]:
+        """Sends the operations until the pipeline is closed and has none left. `defer` runs what completes futures."""
+        span = self._span
         try:
             with nullcontext() if span is None else span.as_current():
-                while operations := (yield from self._next_batch(new_waiter)):
-                    batch = BatchRun(self._core, operations, self._timeout, "linearizable")
-                    yield from batch.run_for_pipeline(self._deliver, ambiguous)
+                sender = BatchSender(self._core, self._timeout, "linearizable", is_pipeline=True)
+                while (yield from self._wait_for_operations(new_waiter)):
+                    yield from sender.run(partial(self._exchange, sender, defer))
         except RaftCacheError as error:
-            self.abort(error)
+            defer(partial(self.abort, error))
         finally:
-            self.abort()
+            defer(self.abort)
 
-    def _next_batch(self, new_waiter: Callable[[], Waiter]) -> Flow[list[Operation[Any]]]:
-        """Waits for queued operations, and returns them all. It returns none at the pipeline's end."""
+    def _wait_for_operations(self, new_waiter: Callable[[], Waiter]) -> Flow[bool]:
+        """Returns True as soon as an operation is queued, or False at the pipeline's end."""
         while not self._core.closed:
             with self._lock:
                 if self._queue or self._is_closed:
-                    self._running, self._queue = dict(enumerate(self._queue)), []
-                    return [operation for operation, _ in self._running.values()]
+                    return bool(self._queue)
                 idle = self._idle = new_waiter()
             yield WaitFor(idle, IDLE_SECONDS)
-        return []
+        return False
 
     def _wake(self) -> None:
         if self._idle is not None:
             self._idle.set()
             self._idle = None
 
-    def _deliver(self, outcomes: dict[int, Outcome], endpoint: str) -> bool:
-        """Completes futures of the current batch, and returns whether any others still wait."""
+    def _exchange(self, sender: BatchSender, defer: Callable[[Callable[[], None]], None]) -> bool:
+        """Gives `sender` the queued operations and takes its outcomes. Returns whether any future still waits for it."""
         with self._lock:
-            self._endpoint, running = endpoint, self._running
+            queue, self._queue, running, outcomes = self._queue, [], self._running, sender.outcomes
+            running.update(enumerate(queue, self._enqueued - len(queue)))
             settled = [(running.pop(at)[1], outcomes[at]) for at in sorted(outcomes) if at in running]
-        self._complete(settled)
+        outcomes.clear()
+        sender.queue.add(operation for operation, _ in queue)
+        if settled:
+            self._endpoint = sender.endpoint
+            defer(partial(self._complete, settled))
         return bool(self._running)
 
     def _complete(self, settled: list[tuple[FutureLike, Outcome]]) -> None:

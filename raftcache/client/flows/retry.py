@@ -10,12 +10,13 @@ Rules of this file:
 - WRONG_SHARD and NAMESPACE_CHANGED settle it too. They come from the session's shard, which has not applied the write
   and never will. So the write begins again, in a session of the shard that owns its slot now;
 - a write is not sent again merely because it is slow. Its attempt gets all the remaining time, and ends early only if
-  the connection falls silent or the leader changes (`leader_check`);
+  the connection falls silent or the leader changes (`leader_check`). So does that of a batch, whose response may be large;
 - the backoff grows from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The
   first retry that goes to another node needs no backoff.
 """
 
 from collections.abc import Callable
+from copy import copy
 from enum import Enum, auto
 from random import Random
 from typing import Literal, Protocol
@@ -59,7 +60,7 @@ RECALL_BACKOFF_SECONDS = 0.04
 that wait is bounded, and is no sign of overload.
 """
 ATTEMPT_SECONDS_MAX = 2.0
-"""The timeout of one attempt of a read, so that an unreachable node does not use up the call's whole timeout. It is
+"""The timeout of one attempt of a single read, so that an unreachable node does not use up the call's whole timeout. It is
 longer than an election, because a node holds requests while it waits for a new leader.
 """
 SHORT_ATTEMPT_SECONDS = 1.0
@@ -211,15 +212,25 @@ class RetryState:
         if self.timeout <= 0:
             raise self.deadline_error(None)
 
+    def fork(self, *, restart: bool) -> "RetryState":
+        """Returns a copy for a part of the call that is retried by itself. With `restart`, its timeout begins now."""
+        fork = copy(self)
+        fork._causes = {} if restart else dict(self._causes)
+        if restart:
+            fork._start_ns = self._core.clock.monotonic_ns()
+            fork._deadline_ns += fork._start_ns - self._start_ns
+            fork._retries = fork.attempts = 0
+        return fork
+
     def remaining(self) -> float:
         """Returns the seconds until the call's deadline. 0 or less means that it has passed."""
         return (self._deadline_ns - self._core.clock.monotonic_ns()) / NS_PER_SECOND
 
-    def start_attempt(self, *, writes: bool) -> float:
-        """Returns a new attempt's timeout: the seconds that remain, or for a read at most `ATTEMPT_SECONDS_MAX`."""
+    def start_attempt(self, *, is_capped: bool) -> float:
+        """Returns a new attempt's timeout: the seconds that remain, or if it `is_capped` at most `ATTEMPT_SECONDS_MAX`."""
         self._attempt_ns = now_ns = self._core.clock.monotonic_ns()
         seconds = (self._deadline_ns - now_ns) / NS_PER_SECOND
-        if not writes and seconds > ATTEMPT_SECONDS_MAX:
+        if is_capped and seconds > ATTEMPT_SECONDS_MAX:
             seconds = ATTEMPT_SECONDS_MAX
         self.attempt_timeout = seconds = max(seconds, 0.0)
         return seconds

@@ -118,12 +118,10 @@ class WriteSessions:
             return waiter
 
     def can_take(self, shard: int) -> bool:
-        """Returns whether `take` would let a write to `shard` go on without waiting."""
+        """Returns whether `take` would let a write to `shard` go on without waiting or opening a session."""
         with self._lock:
             state = self._by_shard.get(shard)
-            if state is None or state.session is None:
-                return state is None or not state.opening
-            return state.session.free_sequences() > 0
+            return state is not None and state.session is not None and state.session.free_sequences() > 0
 
     def release(self, reserved: ReservedSequence) -> None:
         """Releases a write's sequence number. It must be called once for each reserved number."""

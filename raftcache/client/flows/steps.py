@@ -4,15 +4,16 @@ A *flow* is a generator. It yields a step; the driver performs it and sends the 
 
     ClientCall      one request to one endpoint       -> the response message, or a CallFailure
     ParallelCalls   several requests at once          -> a list of these, in the same order
+    Polling         requests that end one by one      -> None
     Pause           a delay                           -> None
     WaitFor         a wait for an event, with timeout -> None
     Shielded        a flow that outlasts cancellation -> what that flow returns
 
 The caller gets what the flow returns or raises. Flows never block, and drivers never decide: any driver that performs
-these five steps is a complete client.
+these six steps is a complete client.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
@@ -26,6 +27,10 @@ RECHECK_AFTER_SECONDS = 2.0
 """A write first checks for a new leader after this long. By then a leader that is cut off has stepped down."""
 RECHECK_EVERY_SECONDS = 0.5
 """The interval at which the client repeats the check for a leader change while a write is slow."""
+POLL_SECONDS = 0.005
+"""How often a wait for responses looks for what cannot wake it, such as a pipeline's new operations. Kafka's producer
+collects records for as long (`linger.ms`).
+"""
 
 
 class Waiter(Protocol):
@@ -38,7 +43,7 @@ class Waiter(Protocol):
         """Returns whether the event has been set."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ClientCall:
     """The step that sends one request to one node."""
 
@@ -76,6 +81,19 @@ class ParallelCalls:
     calls: list[ClientCall]
 
 
+PollingFlow = Generator[tuple[Collection[ClientCall], float], dict[ClientCall, Any], None]
+"""A generator that yields the calls that shall be in flight, and the most seconds to wait for any of them. It receives
+the outcomes of those that have ended, which may be none.
+"""
+
+
+@dataclass(slots=True)
+class Polling:
+    """The step that runs `flow`. The driver starts its new calls, abandons those that it drops, and runs no `recheck`."""
+
+    flow: PollingFlow
+
+
 @dataclass(slots=True)
 class Pause:
     """The step that sleeps for `seconds`."""
@@ -98,7 +116,7 @@ class Shielded:
     flow: "Flow[RaftCacheError | None]"
 
 
-Step = ClientCall | ParallelCalls | Pause | WaitFor | Shielded
+Step = ClientCall | ParallelCalls | Polling | Pause | WaitFor | Shielded
 Flow = Generator[Step, Any, T]
 """A generator that yields I/O steps to a driver, receives their results, and returns the result of a client call."""
 

@@ -177,23 +177,23 @@ def route_attempt(
 ) -> ClientCall:
     """Picks the endpoint for `shard`, records it in `retry`, and returns the `ClientCall` of the next attempt."""
     retry.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
-    return make_attempt(core, retry, retry.endpoint, method, message, (shard,) if writes else ())
+    return make_attempt(core, retry, method, message, (shard,) if writes else (), read_only=not writes)
 
 
 def make_attempt(
-    core: ClientCore, retry: RetryState, endpoint: str, method: UnaryMethod, message: Any, written: Collection[int]
+    core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, shards: Collection[int], *, read_only: bool
 ) -> ClientCall:
-    """Begins an attempt and returns the `ClientCall` to send. `written` has the shards that the request writes to, and
-    is empty for a read.
+    """Begins an attempt and returns its call to `retry.endpoint`. It gets all the remaining time while `shards` keep their
+    leaders. Without any, it gets at most `ATTEMPT_SECONDS_MAX`.
     """
     routes = core.routes
-    seconds = retry.start_attempt(writes=bool(written))
-    call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)
+    seconds = retry.start_attempt(is_capped=not shards)
+    call = ClientCall(retry.endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)
     call.authorization = retry.authorization = core.authorization.current()
-    call.read_only = not written
-    call.repeatable = not written or core.sessions is not None
-    if written and call.repeatable:
-        call.recheck = partial(has_same_leaders, core, {shard: routes.leaders.get(shard) for shard in written})
+    call.read_only = read_only
+    call.repeatable = read_only or core.sessions is not None
+    if shards and call.repeatable:
+        call.recheck = partial(has_same_leaders, core, {shard: routes.leaders.get(shard) for shard in shards})
     return call
 
 
@@ -227,7 +227,7 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     routes.needs_refresh = routes.table is None
     request = shard_map_pb2.ShardMapRequest(namespace=core.options.namespace)
     retry.endpoint = routes.endpoint_for_map(core.clock.monotonic_ns())
-    outcome = yield make_attempt(core, retry, retry.endpoint, SHARD_MAP, request, ())
+    outcome = yield make_attempt(core, retry, SHARD_MAP, request, (), read_only=True)
     if core.closed:
         # Not raised: only the caller knows whether an earlier attempt of its write may have been applied.
         return CallFailure(ClientClosed("the client was closed meanwhile"), definite=True, retryable=False)

@@ -7,7 +7,7 @@ from typing import Any, Generic
 from google.protobuf.message import DecodeError
 
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.steps import ClientCall
+from raftcache.client.flows.steps import ClientCall, PollingFlow
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
@@ -94,6 +94,32 @@ class AsyncTransport:
             for one in pending:
                 one.abandon()
             raise
+
+    async def poll(self, flow: PollingFlow) -> None:
+        """Performs the step `Polling`."""
+        channels = self._channels or await self._open_channels()
+        started: dict[ClientCall, TaskCall] = {}
+        try:
+            calls, seconds = next(flow)
+            while True:
+                for call in started.keys() - calls:
+                    started.pop(call).abandon()
+                for call in calls:
+                    if call not in started:
+                        started[call] = TaskCall(call, self._loop.create_future())
+                        channels.start(started[call])
+                if futures := [one.future for one in started.values()]:
+                    await asyncio.wait(futures, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                else:
+                    await asyncio.sleep(seconds)
+                ended = [call for call, one in started.items() if one.future.done()]
+                outcomes = {call: parse_response(call, started.pop(call).future.result()) for call in ended}
+                calls, seconds = flow.send(outcomes)
+        except StopIteration:
+            pass
+        finally:
+            for one in started.values():
+                one.abandon()
 
     async def open_stream(
         self, endpoint: str, method: StreamMethod[Request, Response], cluster: str, authorization: str = ""

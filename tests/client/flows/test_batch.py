@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from raftcache.client.flows.batch import CHUNK_BYTES, CHUNK_OPERATIONS, BatchRun
+from raftcache.client.flows.batch.chains import CHUNK_BYTES, CHUNK_OPERATIONS
+from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.sessions import WINDOW
 from raftcache.client.model import ops
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed, DeadlineExceeded
@@ -19,19 +20,20 @@ from raftcache.errors import (
     RaftCacheError,
     RecallPending,
     SessionExpired,
+    SessionWindow,
     Unavailable,
     WrongShard,
 )
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2
-from tests.framework.client.scripted_driver import Scripted, header, lost, refused
+from tests.framework.client.scripted_driver import Scripted, header, lost, refused, table
 
 IN_1 = [key for key in (f"k{i}" for i in range(9000)) if slot_of(key.encode()) < 8192]
 IN_2 = [key for key in (f"k{i}" for i in range(9000)) if slot_of(key.encode()) >= 8192]
 
 
 def run(script: Scripted, operations: list[Operation[Any]], timeout: float | None = None) -> list[Outcome]:
-    return script.run(BatchRun(script.core, operations, timeout, None).run())
+    return script.run(run_batch(script.core, operations, timeout, None))
 
 
 def ok(call: Any) -> kv_pb2.BatchResponse:
@@ -275,3 +277,57 @@ def test_closing_during_a_map_refresh_keeps_each_outcome() -> None:
     script.answers = [ok, script.lose_and_close_during_refresh]
     outcomes = run(script, [ops.put("k", bytes(CHUNK_BYTES)) for _ in range(3)])
     assert [PutResult, AmbiguousResult, ClientClosed] == [type(outcome) for outcome in outcomes]
+
+
+@pytest.mark.parametrize("leader", ["", "a:1", "b:1"])
+@pytest.mark.parametrize("make", [ops.get, ops.incr])
+def test_a_shard_that_does_not_respond_fails_no_other(make: Any, leader: str) -> None:
+    """One node gets all requests. Only shards with the same leader share one, until the node reports a change."""
+    silence = lost(OutcomeUnknown("no leader"), timed_out=True)
+    script = Scripted(
+        *[lambda call: silence if is_held(call) else ok(call)] * 99, routing="gateway", endpoints=("a:1",)
+    )
+    script.table = lambda _: table(leaders=("a:1", leader if script.maps == 1 else ""))
+
+    def is_held(call: Any) -> bool:
+        return call.method is ops.BATCH and IN_2[0] in keys_of(call)
+
+    script.choose = lambda calls: [call for call in calls if not is_held(call) or sum(script.pauses) >= 5]
+    stuck, *others = run(script, [make(IN_2[0]), *[ops.get(IN_1[0]), ops.incr(IN_1[0])] * 10])
+    assert (DeadlineExceeded if make is ops.get else AmbiguousResult) is type(stuck)
+    assert [Entry, int] * 10 == [type(each) for each in others]
+
+
+def test_a_slow_response_to_reads_is_awaited() -> None:
+    """It takes 3 s, which is longer than the attempt of a single read."""
+    script = Scripted(
+        *[lambda call: ok(call) if call.timeout > 3 else lost(OutcomeUnknown("slow"), timed_out=True)] * 9
+    )
+    script.choose = lambda calls: [call for call in calls if call.method is not ops.BATCH or sum(script.pauses) >= 3]
+    assert [Entry] * 5 == [type(each) for each in run(script, [ops.get(key) for key in IN_1[:5]])]
+    assert 1 == len(script.calls)
+
+
+@pytest.mark.parametrize(("pair", "requests"), [((ops.incr, ops.get), 1), ((ops.get, ops.incr), 2)])
+def test_a_read_waits_only_for_its_own_key(pair: Any, requests: int) -> None:
+    """Reads and writes that alternate in a pinned namespace are sent in two runs."""
+    script = Scripted(*[ok] * 30)
+    script.table.pinned_slot = 5
+    run(script, [make(key) for key in IN_1[:20] for make in pair])
+    sent = [each.WhichOneof("operation") for call in script.calls for each in call.message.operations]
+    assert [make("k").kind.field for make in pair for _ in range(20)] == sent
+    assert (requests, IN_1[:20] * 2) == (len(script.calls), [key for call in script.calls for key in keys_of(call)])
+
+
+def test_requests_do_not_crowd_each_other_out_of_a_small_session() -> None:
+    """The node accepts only the oldest number, and responses arrive one by one."""
+
+    def respond(call: Any) -> Any:
+        stamps = [each.put.stamp for each in call.message.operations]
+        return fails(*[None if each.sequence == each.first_unacked else SessionWindow("full") for each in stamps])(call)
+
+    script = Scripted(*[respond] * 99)
+    script.choose = lambda calls: calls[:1]
+    outcomes = run(script, [ops.put(key, bytes(CHUNK_BYTES // 3)) for key in IN_1[:12]])
+    assert [PutResult] * 12 == [type(each) for each in outcomes]
+    assert len(script.pauses) <= 1

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.pipeline_state import PipelineState
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model import ops
@@ -78,12 +79,25 @@ def run_under_faults(seed: int, faults: Counter[str]) -> None:
 
     bench.node.fail, bench.answers = refuse, [network] * 1000
     state = dict.fromkeys(["{a}1", "{a}2", "{b}1"], 0)
-    checks = []
-    for number in range(20):
-        key, kind = draw.choice(list(state)), draw.choice(["put"] if seed % 3 == 0 else ["put", "incr", "incr", "get"])
-        state[key] = {"put": 100 * number, "incr": state[key] + 1, "get": state[key]}[kind]
-        operation = ops.put(key, b"%d" % state[key]) if kind == "put" else getattr(ops, kind)(key)
-        checks.append((kind, key[1], state[key], *bench.enqueue(operation)))
+    checks: list[Any] = []
+
+    def enqueue_some() -> None:
+        for number in range(len(checks), min(20, len(checks) + draw.choice([1, 3, 20]))):
+            key = draw.choice(list(state))
+            kind = draw.choice(["put"] if seed % 3 == 0 else ["put", "incr", "incr", "get"])
+            state[key] = {"put": 100 * number, "incr": state[key] + 1, "get": state[key]}[kind]
+            operation = ops.put(key, b"%d" % state[key]) if kind == "put" else getattr(ops, kind)(key)
+            checks.append((kind, key[1], state[key], *bench.enqueue(operation)))
+        if len(checks) == 20:
+            bench.pipeline.close()
+
+    def choose(calls: list[ClientCall]) -> list[ClientCall]:
+        enqueue_some()
+        if len(calls) > 1:
+            faults["concurrent"] += 1
+        return draw.sample(calls, draw.randint(0, len(calls)))
+
+    bench.on_wait, bench.choose = enqueue_some, choose
     bench.finish()
     revisions = Counter[str]()
     for kind, tag, expected, future in checks:
@@ -103,7 +117,7 @@ def test_retried_operations_take_effect_once_and_in_order(seeds: int) -> None:
     faults = Counter[str]()
     for seed in range(seeds):
         run_under_faults(seed, faults)
-    assert {"lost response", "delay", "late arrival", "split"} == set(faults)
+    assert {"lost response", "delay", "late arrival", "split", "concurrent"} == set(faults)
 
 
 def test_an_ambiguous_write_does_not_take_effect_after_a_later_one() -> None:
@@ -183,8 +197,35 @@ def test_an_aborted_pipeline_sends_nothing_more() -> None:
 def test_replies_that_fill_the_session_cause_no_backoff() -> None:
     """Each round acknowledges the replies of the one before."""
     bench = Bench()
-    bench.enqueue(*[ops.put(key, bytes(600_000)) for key in "abcdef"], *[ops.get(key) for key in "abcdef"])
+    bench.run(run_batch(bench.core, [ops.put(key, bytes(600_000)) for key in "abcdef"], None, None))
     swaps = bench.enqueue(*[ops.put(key, b"", return_previous=True) for key in "abcdef"])
     bench.finish()
     assert ([None] * 6, []) == ([each.exception(0) for each in swaps], bench.pauses)
     assert [6, 4, 2] == [len(call.message.operations) for call in bench.calls[-3:]]
+
+
+@pytest.mark.parametrize("make", [ops.get, ops.incr])
+def test_a_request_in_flight_delays_no_other_slot(make: Any) -> None:
+    """The first request gets its response only after an operation that was enqueued later has its result."""
+    bench, later = Bench(), list[Future[Any]]()
+    [first] = bench.enqueue(make("first"))
+
+    def hold_first(calls: list[ClientCall]) -> list[ClientCall]:
+        assert len(bench.pauses) < 10
+        others = [call for call in calls if b"first" not in call.message.SerializeToString()]
+        if others != calls and not later:
+            later.extend(bench.enqueue(make("later")))
+        return calls if later and later[0].done() else others
+
+    bench.choose = hold_first
+    bench.finish()
+    assert [None, None] == [each.exception(0) for each in (first, *later)]
+
+
+def test_large_values_are_read_in_small_requests() -> None:
+    """The pipeline learns their size, so that each response arrives within the timeout on a slow link."""
+    bench = Bench()
+    bench.enqueue(ops.put("k", bytes(100_000)), *[ops.get("k")] * 83)
+    bench.finish()
+    # The 16 reads that did not fit into the first response are repeated at once.
+    assert ([58, 16, 10, 10, 6], []) == ([len(call.message.operations) for call in bench.calls], bench.pauses)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raftcache.client.flows import unary
-from raftcache.client.flows.batch import BatchRun
+from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model import ops
 from raftcache.client.model.errors import DeadlineExceeded
@@ -77,7 +77,7 @@ def test_batch_stamps_a_lost_write_anew_after_wrong_shard() -> None:
     """A batch also takes WRONG_SHARD as proof that a lost attempt had no effect."""
     script = client_of_one_shard(lost(OutcomeUnknown("broken")), was_split(), *[refused(Unavailable("no"))] * 99)
     script.table = SPLIT
-    (outcome,) = script.run(BatchRun(script.core, [ops.put(KEY, b"v")], None, None).run())
+    (outcome,) = script.run(run_batch(script.core, [ops.put(KEY, b"v")], None, None))
     assert isinstance(outcome, DeadlineExceeded)
     assert [100, 100, 101] == [call.message.operations[0].put.stamp.session for call in script.calls[:3]]
 

@@ -6,7 +6,8 @@ recorded in `calls` and `pauses`.
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Any, TypeVar
@@ -20,6 +21,7 @@ from raftcache.client.flows.steps import (
     Flow,
     ParallelCalls,
     Pause,
+    Polling,
     Shielded,
     Step,
     WaitFor,
@@ -95,6 +97,8 @@ class Scripted:
         """How often the shard map was asked for."""
         self.on_wait: Callable[[], None] = lambda: None
         """Called whenever a flow waits for an event."""
+        self.choose: Callable[[list[ClientCall]], list[ClientCall]] = lambda calls: calls
+        """Picks those of a batch's calls in flight that end now."""
         checked = ClientOptions(**{"endpoints": SEEDS, **options})
         sessions = WriteSessions(threading.Event) if checked.sessions else None
         self.core = ClientCore(checked, sessions, self.clock, Random(1))
@@ -130,6 +134,11 @@ class Scripted:
                 return self._call(step)
             case ParallelCalls(calls):
                 return [self._call(call) for call in calls]
+            case Polling(polling):
+                with suppress(StopIteration):
+                    wanted = next(polling)
+                    while True:
+                        wanted = polling.send(self.poll(*wanted))
             case Pause(seconds):
                 self.pauses.append(seconds)
                 self.clock.advance_ns(int(seconds * 1e9))
@@ -140,6 +149,13 @@ class Scripted:
                 if not waiter.is_set():
                     self.clock.advance_ns(int(seconds * 1e9))
         return None
+
+    def poll(self, calls: Collection[ClientCall], seconds: float) -> dict[ClientCall, Any]:
+        """Answers the calls that `choose` picks, or pauses if there are none."""
+        outcomes = {call: self._call(call) for call in self.choose(list(calls))}
+        if not outcomes:
+            self.do(Pause(seconds))
+        return outcomes
 
     def lose_and_close_during_refresh(self, _: ClientCall) -> CallFailure:
         """An answer that loses the response. The client then fetches the shard map, and is closed meanwhile."""

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.flows.failure import attempt_timed_out
-from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
+from raftcache.client.flows.steps import POLL_SECONDS, RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
 from raftcache.client.model.errors import ClientClosed, InheritedCall
 from raftcache.client.model.options import PING_AFTER_SECONDS, ClientOptions
 from raftcache.client.transport.http2.blocking_connection import BlockingConnection, poll_sockets
@@ -28,7 +29,7 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftcache.client.flows.steps import RunFlow
+    from raftcache.client.flows.steps import PollingFlow, RunFlow
 
 WAITING_CHECK_SECONDS: Final = 0.1
 """How often a call without a connection checks whether it has waited too long for one."""
@@ -79,25 +80,49 @@ class BlockingTransport:
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         """Sends several calls concurrently, and returns the response message or `CallFailure` of each, in order."""
-        now_ns = self._clock.monotonic_ns()
-        started = [_BlockingCall(call, self._pool(call.endpoint), now_ns) for call in calls]
+        outcomes: dict[ClientCall, Any] = {}
+
+        def until_all_end() -> PollingFlow:
+            while waiting := [call for call in calls if call not in outcomes]:
+                outcomes.update((yield waiting, PING_AFTER_SECONDS))
+
+        self.poll(until_all_end(), run)
+        return [outcomes[call] for call in calls]
+
+    def poll(self, flow: PollingFlow, run: RunFlow | None = None) -> None:
+        """Performs the step `Polling`."""
+        started: dict[ClientCall, _BlockingCall] = {}
         checked_out: dict[BlockingPool, BlockingConnection] = {}
         try:
-            for one in started:
-                _start(one, checked_out, now_ns)
-            waiting = started
-            while waiting := [one for one in waiting if one.outcome is None]:
-                self._wait(waiting, checked_out, run)
+            calls, seconds = next(flow)
+            while True:
+                for one in [started.pop(call) for call in started.keys() - calls]:
+                    one.pool.update_call(one, one.expire)
+                for pool in [pool for pool, connection in checked_out.items() if not connection.http2.streams]:
+                    pool.checkin(checked_out.pop(pool))
+                now_ns = self._clock.monotonic_ns()
+                for call in calls:
+                    if call not in started:
+                        started[call] = _BlockingCall(call, self._pool(call.endpoint), now_ns)
+                        _start(started[call], checked_out, now_ns)
+                if not started:
+                    time.sleep(seconds)
+                elif all(one.outcome is None for one in started.values()):
+                    self._wait(list(started.values()), checked_out, run, seconds)
+                ended = {call: one.outcome for call, one in started.items() if one.outcome is not None}
+                calls, seconds = flow.send({call: parse_response(call, outcome) for call, outcome in ended.items()})
+        except StopIteration:
+            pass
         except BaseException:
             for connection in checked_out.values():
                 connection.close(_INTERRUPTED)
-            for one in started:
-                one.pool.update_call(one, one.abandon)
             raise
         finally:
+            for one in started.values():
+                if one.outcome is None:
+                    one.pool.update_call(one, one.abandon)
             for pool, connection in checked_out.items():
                 pool.checkin(connection)
-        return [parse_response(one.call, one.outcome) for one in started if one.outcome is not None]
 
     def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> BlockingStream:
         """Opens a stream of the gRPC method `path` to a node of the cluster `cluster`, without blocking."""
@@ -126,15 +151,21 @@ class BlockingTransport:
         return pool
 
     def _wait(
-        self, waiting: list[_BlockingCall], checked_out: dict[BlockingPool, BlockingConnection], run: RunFlow | None
+        self,
+        waiting: list[_BlockingCall],
+        checked_out: dict[BlockingPool, BlockingConnection],
+        run: RunFlow | None,
+        seconds: float,
     ) -> None:
-        """Blocks until there is network activity or a call's timer is due, then ends the calls that have timed out."""
+        """Waits at most `seconds` for network activity or a call's timer, then ends the calls that have timed out."""
         now_ns = self._clock.monotonic_ns()
-        seconds = PING_AFTER_SECONDS
+        seconds = min(seconds, PING_AFTER_SECONDS)
         for one in waiting:
             seconds = min(seconds, (one.due_ns - now_ns) / NS_PER_SECOND)
             if one.connection is None:
                 seconds = min(seconds, WAITING_CHECK_SECONDS)
+            if one.settled is not None and len(waiting) > 1:
+                seconds = min(seconds, POLL_SECONDS)
         busy = [connection for connection in checked_out.values() if connection.http2.streams]
         if busy:
             self._exchange(busy, seconds)
