@@ -63,6 +63,7 @@ ALLOWED_CALLS: Mapping[str, str] = {
     "raftcache/clock.py: time.time_ns": "the one place that reads a clock",
     "raftcache/server/system/dev_ca.py: datetime.now": "the default of a parameter: certificates are valid by the wall clock",
     "raftcache/net/tls.py: datetime.now": "the default of a parameter: certificates are valid by the wall clock",
+    "raftcache/storage/backup/archive.py: time.sleep": "the backoff for an object store, which only the command line uses",
 }
 """By exact call. Besides, the command line prints and measures, and the client, which runs in others' programs without our
 clock, may read the monotonic one."""
