@@ -123,6 +123,12 @@ class WriteSessions:
             state = self._by_shard.get(shard)
             return state is not None and state.session is not None and state.session.free_sequences() > 0
 
+    def try_take(self, shard: int) -> ReservedSequence | None:
+        """Reserves a sequence number if `can_take`, before another thread can fill the window."""
+        with self._lock:
+            found = self.take(shard) if self.can_take(shard) else None
+            return found if isinstance(found, ReservedSequence) else None
+
     def release(self, reserved: ReservedSequence) -> None:
         """Releases a write's sequence number. It must be called once for each reserved number."""
         session, sequence = reserved

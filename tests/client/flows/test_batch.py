@@ -331,3 +331,21 @@ def test_requests_do_not_crowd_each_other_out_of_a_small_session() -> None:
     outcomes = run(script, [ops.put(key, bytes(CHUNK_BYTES // 3)) for key in IN_1[:12]])
     assert [PutResult] * 12 == [type(each) for each in outcomes]
     assert len(script.pauses) <= 1
+
+
+def test_a_batch_that_holds_numbers_never_waits_for_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread fills the window whenever it is found to have room. Only the batch's first write can free it."""
+    script = Scripted(ok, ok)
+    sessions: Any = script.core.sessions
+    can_take = sessions.can_take
+
+    def lose_race(shard: int) -> bool:
+        had_room: bool = can_take(shard)
+        # No other thread can run while the caller has the lock.
+        while not sessions._lock._is_owned() and not sessions.idle() and can_take(shard):
+            sessions.release(sessions.take(shard))
+        return had_room
+
+    monkeypatch.setattr(sessions, "can_take", lose_race)
+    outcomes = run(script, [ops.put(key, b"v") for key in IN_1[:2]])
+    assert ([PutResult] * 2, []) == (list(map(type, outcomes)), script.pauses)

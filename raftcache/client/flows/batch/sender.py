@@ -270,9 +270,10 @@ class BatchSender:
         for chain in unnumbered:
             shard, session = self._core.routes.shard_of(chain.slot), None
             for item in chain.items:
-                if not item.writes or not (may_wait or sessions.can_take(shard)):
+                free = sessions.try_take(shard) if item.writes else None
+                if free is None and not may_wait:
                     break
-                found = yield from reserve_sequence(self._core, retry, sessions, shard, chain.slot)
+                found = free or (yield from reserve_sequence(self._core, retry, sessions, shard, chain.slot))
                 if not isinstance(found, ReservedSequence):
                     return found
                 if session is not None and found.session is not session:
