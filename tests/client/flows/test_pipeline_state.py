@@ -229,3 +229,20 @@ def test_large_values_are_read_in_small_requests() -> None:
     bench.finish()
     # The 16 reads that did not fit into the first response are repeated at once.
     assert ([58, 16, 10, 10, 6], []) == ([len(call.message.operations) for call in bench.calls], bench.pauses)
+
+
+def test_order_survives_a_namespace_that_changes_its_kind_and_back() -> None:
+    """A write is enqueued while the namespace is pinned, and an earlier write of its key is in flight throughout."""
+    bench = Bench()
+    futures, pinnings = bench.enqueue(ops.incr("k")), [5, -1]
+
+    def choose(calls: list[ClientCall]) -> list[ClientCall]:
+        if not pinnings or calls[0].method is not ops.BATCH:
+            return calls[-1:]
+        bench.core.routes._pinned_slot = pinnings.pop(0)
+        futures.extend(bench.enqueue(ops.incr("k")))
+        return []
+
+    bench.choose = choose
+    bench.finish()
+    assert [1, 2, 3] == [each.result(0) for each in futures]

@@ -163,7 +163,9 @@ class ChainQueue:
             waiting[:end] = sorted(waiting[:end] + chain.items, key=_INDEX)
 
     def _append(self, item: BatchItem) -> None:
-        slot = NO_SLOT if self._pinning is None else self._routes.slot_in_namespace(item.operation.slot)
+        # The routes may change and change back without a `regroup`, so all operations follow `_pinning`.
+        pinning = self._pinning
+        slot = NO_SLOT if pinning is None else item.operation.slot if pinning == NO_SLOT else pinning
         if slot not in self._waiting or (slot in self._blocked and not (item.writes and slot in self._held[slot])):
             self._make_ready(slot)
         self._waiting.setdefault(slot, []).append(item)
