@@ -42,6 +42,7 @@ class Pipeline(PipelineMethods):
         self._timeout = timeout
         self._window = window
         self._has_room = threading.Condition()
+        self._completer: threading.Thread | None = None
         self._state: PipelineState | None = None
         self._in_block = threading.Lock()
         """A lock that is held throughout a `with` block, to detect a second `with` on the open pipeline."""
@@ -89,7 +90,7 @@ class Pipeline(PipelineMethods):
             finally:
                 state.abort()
 
-        completer = threading.Thread(target=complete, name="raftcache-pipeline-futures", daemon=True)
+        completer = self._completer = threading.Thread(target=complete, name="raftcache-pipeline-futures", daemon=True)
         try:
             completer.start()
             self._driver.run(state.run(threading.Event, deferred.put))
@@ -106,7 +107,8 @@ class Pipeline(PipelineMethods):
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
         future: Future[T] = Future()
         with self._has_room:
-            while not state.try_enqueue(operation, future):
+            # A callback would wait for ever, because only its own thread makes room.
+            while not state.try_enqueue(operation, future, force=threading.current_thread() is self._completer):
                 self._has_room.wait()
         return future
 

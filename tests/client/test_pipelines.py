@@ -228,3 +228,23 @@ async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Clust
         assert 1 == first
         assert "already open" in str(second)
         assert 2 == await increment()
+
+
+def test_a_callback_may_enqueue_into_a_full_window(client: Client, name: str) -> None:
+    """It must not wait, because its own thread is the one that makes room."""
+    again, enqueued, caller = threading.Event(), threading.Event(), threading.current_thread()
+
+    def follow_up(_: object) -> None:
+        if threading.current_thread() is not caller:
+            pipeline.incr(name)
+            enqueued.set()
+        else:
+            again.set()
+
+    with client.pipeline(window=1) as pipeline:
+        again.set()
+        while again.is_set():  # A future that is done already calls back in this thread.
+            again.clear()
+            pipeline.get(name).add_done_callback(follow_up)
+        assert enqueued.wait(TIMEOUT_SECONDS)
+    assert 2 == client.incr(name)

@@ -71,12 +71,12 @@ class PipelineState:
             self.abort()
             raise
 
-    def try_enqueue(self, operation: Operation[Any], future: FutureLike) -> bool:
-        """Queues an operation unless the window is full, and returns whether it did. Raises: `ClientClosed`."""
+    def try_enqueue(self, operation: Operation[Any], future: FutureLike, *, force: bool = False) -> bool:
+        """Queues an operation if the window has room or with `force`. Returns whether it did. Raises: `ClientClosed`."""
         with self._lock:
             if self._is_closed or self._core.closed:
                 raise ClientClosed("the client is closed" if self._core.closed else "the pipeline is closed")
-            if not self._room:
+            if self._room <= 0 and not force:
                 return False
             self._queue.append((operation, future))
             self._room -= 1
