@@ -285,7 +285,8 @@ class BackupArchive:
         with _as_archive_error(self.url), suppress(FileNotFoundError):
             names = [Path(path).name for path in self._files.ls(self._directory, detail=False)]
             for name in [*_data_files(names), *fnmatch.filter(names, f"{MANIFEST}.draft"), MANIFEST]:
-                self._files.rm_file(f"{self._directory}/{name}")
+                with suppress(FileNotFoundError):
+                    self._files.rm_file(f"{self._directory}/{name}")
         if isinstance(self._files, LocalFileSystem):
             with suppress(OSError):
                 os.rmdir(self._directory)
@@ -404,11 +405,9 @@ def read_manifests(archives: list[BackupArchive]) -> tuple[list[Backup], dict[st
 
 
 def _exists(files: AbstractFileSystem, path: str) -> bool:
-    """Returns whether `path` exists. Unlike fsspec, it raises `OSError` if a local path cannot be examined."""
-    if not isinstance(files, LocalFileSystem):
-        return bool(files.exists(path))
+    """Returns whether `path` exists. Unlike fsspec, it raises the store's error if the path cannot be examined."""
     with suppress(FileNotFoundError, NotADirectoryError):
-        os.stat(path)
+        files.info(path)
         return True
     return False
 

@@ -5,8 +5,12 @@ import random
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from fsspec import AbstractFileSystem
+from fsspec.implementations.local import LocalFileSystem
+from fsspec.implementations.memory import MemoryFileSystem
 
 from raftcache.auth.table import AuthTable
 from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
@@ -214,3 +218,26 @@ def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None
     """Any error of the store is raised as an `ArchiveError` that names the location."""
     with pytest.raises(ArchiveError, match=location):
         saved(location, shard.records)
+
+
+def test_an_error_of_the_store_is_not_taken_for_a_deleted_backup(shard: Shard, tmp_path: Path) -> None:
+    """Most stores inherit an `exists` that hides errors. A save must not remove what another one has finished."""
+    archive = saved(f"memory:/{tmp_path}", shard.records)
+    manifest, records = archive.manifest(), read(archive)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MemoryFileSystem, "exists", AbstractFileSystem.exists)
+        patch.setattr(MemoryFileSystem, "info", Mock(side_effect=OSError("503")))
+        with pytest.raises(ArchiveError):
+            archive.finish(replace(manifest, complete=False), USERS)
+    assert records == read(archive)
+
+
+def test_a_deletion_goes_on_after_a_file_has_vanished(
+    shard: Shard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A running save renames its drafts."""
+    archive = saved(tmp_path, shard.records)
+    listed = ["shard-0.part.draft", *os.listdir(tmp_path / "one")]
+    monkeypatch.setattr(LocalFileSystem, "ls", Mock(return_value=listed))
+    archive.delete()
+    assert [] == os.listdir(tmp_path)
