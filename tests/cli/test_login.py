@@ -202,3 +202,16 @@ def test_a_writer_of_all_namespaces_cannot_change_a_temporary_one(node: Node) ->
             rc.put("planted", b"v")
         results = rc.batch([ops.put(f"planted {number}", b"v") for number in range(50)])
         assert {PermissionDenied} == set(map(type, results))
+
+
+def test_an_operator_is_refused_before_a_restore_begins(node: Node, run: Run, tmp_path: Path) -> None:
+    """It may create the temporary namespace, but could neither fill nor drop it."""
+    root = {"RAFTCACHE_ENDPOINTS": node.address, "RAFTCACHE_USER": "root", "RAFTCACHE_PASSWORD": "root's password"}
+    administer(node, "AddUser", name="otto", roles=["operator", "readwrite"], password=PASSWORD.encode())
+    for line in ("namespace create stock", "put k v --namespace stock", f"backup save {tmp_path}/backups"):
+        assert 0 == run(*line.split(), env=root).exit_code
+    otto = root | ADA | {"RAFTCACHE_USER": "otto"}
+    result = run("backup", "restore", f"{tmp_path}/backups", "--namespace", "stock", "--yes", env=otto)
+    assert "stock.restoring" not in run("namespace", "list", env=root).stdout
+    assert (ExitCode.PERMISSION, False) == (result.exit_code, "verifying" in result.stderr)
+    assert "--user" in result.stderr

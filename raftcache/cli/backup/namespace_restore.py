@@ -99,7 +99,7 @@ class NamespaceRestorer:
         planned = {into or each.name: each for each in wanted}
         with AdminClient(self._target) as admin:
             existing = _existing(admin)
-            _check_rights(admin, planned)
+            _check_rights(self._target, planned)
             if check_space:
                 self._check_space(admin, wanted)
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
@@ -220,15 +220,16 @@ class NamespaceRestorer:
         self._confirmed.update(each.name for each in asked)
 
 
-def _check_rights(admin: AdminClient, names: Iterable[str]) -> None:
-    """Makes an empty change to each namespace, so that wrong credentials show before a long verification."""
+def _check_rights(target: Target, names: Iterable[str]) -> None:
+    """Reads from a temporary name of each namespace, as only its administrator may. So missing rights show at once."""
     for name in names:
+        temporary = replace(target, namespace=f"{name}{RESTORING_MARK}00000000")
         try:
-            with suppress(NamespaceNotFound):
-                admin.call_with_retries(admin_pb2.ChangeNamespaceRequest(name=name))
+            with suppress(NamespaceNotFound), open_client(temporary) as client:
+                client.get("key")
         except PermissionDenied as error:
-            hint = "a restore needs an administrator: name one with --user"
-            raise CliError(error.message, code=ExitCode.PERMISSION, hint=hint) from error
+            message, hint = f"a restore needs the right --admin on {name}", "name an administrator with --user"
+            raise CliError(message, code=ExitCode.PERMISSION, hint=hint) from error
 
 
 def _existing(admin: AdminClient) -> dict[str, admin_pb2.Namespace]:

@@ -273,7 +273,7 @@ def test_a_restart_of_the_only_endpoint_is_an_outage(cluster: Cluster, monkeypat
 
 def test_missing_rights_show_before_the_verification(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The scheduler's credentials are at hand, and can only save."""
-    monkeypatch.setattr(AdminClient, "call_with_retries", Mock(side_effect=PermissionDenied("no")))
+    monkeypatch.setattr(Client, "get", Mock(side_effect=PermissionDenied("no")))
     said = restore(cluster, "hot", "denied", ExitCode.PERMISSION)
     assert ("--user" in said, "verifying" in said) == (True, False)
 
