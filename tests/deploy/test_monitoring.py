@@ -243,6 +243,6 @@ def test_the_dashboard_shows_what_a_real_cluster_does(tmp_path: Path) -> None:
             (f"sum({panels['Leaders', '{{instance}}']})", 1),
             (panels["Quota used", "{{namespace}}, keys"], 0.5),
             ("sum(raftcache_batch_errors_total)", 1),
-            ('sum(raftcache_rpc_handled_total{method="Pipeline"})', 1),
+            ('sum(raftcache_rpc_handled_total{method="Batch"})', 1),
         ):
             wait_until(lambda query=query, expected=expected: [expected] == values(query), f"{query} to be {expected}")
