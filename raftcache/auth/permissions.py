@@ -128,6 +128,10 @@ class Permissions:
         """Returns whether one of the user's roles grants `privilege`."""
         return privilege in self.rights.privileges
 
+    def needs_check(self, name: str) -> bool:
+        """Returns False if the user may certainly read and write every key of the namespace. It is cheap."""
+        return not self.all_keys or "." in name  # Every temporary name has a dot.
+
     def in_namespace(self, name: str) -> NamespacePermissions:
         """Returns what the user may do in the namespace with this name, which need not exist."""
         found = self._namespaces.get(name)

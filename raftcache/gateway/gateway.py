@@ -251,9 +251,8 @@ class Gateway:
             return self.routes.namespace(name)
         authorizer, login = self.authorizer, peer.login
         permissions = authorizer.permissions(login, method)
-        if not permissions.all_keys or "." in name:  # It may be temporary.
-            if not permissions.in_namespace(name[:_NAME_LENGTH_CUT]).any_key:
-                raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
+        if permissions.needs_check(name) and not permissions.in_namespace(name[:_NAME_LENGTH_CUT]).any_key:
+            raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
         return self.routes.namespace(name)
 
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:

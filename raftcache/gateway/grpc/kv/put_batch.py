@@ -67,7 +67,7 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     if min(shards) < 0 or (puts.after and not _has_order_of_run(puts, slots)):
         return None
     # The general path refuses a forbidden put, and records that in the audit log.
-    if not permissions.all_keys or "." in name:  # It may be temporary.
+    if permissions.needs_check(name):
         writable = permissions.in_namespace(gateway.routes.namespace_name(namespace)).writable
         if not all(writable.contains(key) for key in keys):
             return None
