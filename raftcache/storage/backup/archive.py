@@ -179,13 +179,13 @@ class BackupArchive:
             )
             saved = SavedShard(head, source, [*parts, part], complete=group[-1].data == END)
             with self._manifest_lock:
-                self._require_unchanged(manifest)
+                self._abort_if_displaced(manifest)
                 manifest.shards[head.shard] = saved
                 self._write_manifest(manifest)
 
     def discard_shards(self, manifest: BackupManifest, shards: Container[int]) -> None:
         """Removes `shards` from the manifest of an unfinished backup. `finish` deletes their files."""
-        self._require_unchanged(manifest)
+        self._abort_if_displaced(manifest)
         manifest.shards = {number: each for number, each in manifest.shards.items() if number not in shards}
         self._write_manifest(manifest)
 
@@ -206,7 +206,7 @@ class BackupArchive:
         Raises: `Corruption` if a slot is missing or saved twice, or if a part in the manifest is missing or has the
         wrong size.
         """
-        self._require_unchanged(manifest)
+        self._abort_if_displaced(manifest)
         finished = replace(manifest, shards={number: each for number, each in manifest.shards.items() if each.complete})
         finished.check_slots(path=self.url)
         if finished != manifest:
@@ -223,7 +223,7 @@ class BackupArchive:
         saved = SavedAuth(file, digest, auth.enabled, len(auth.users), len(auth.roles), len(auth.tokens))
         if verify is not None:
             verify(replace(manifest, auth=saved, complete=True))
-            self._require_unchanged(manifest)
+            self._abort_if_displaced(manifest)
         manifest.auth, manifest.libraries, manifest.complete = saved, libraries, True
         self._write_manifest(manifest)
 
@@ -241,12 +241,18 @@ class BackupArchive:
         self._write(file := pattern.format(digest[:8]), data)
         return file, digest, len(data)
 
-    def _require_unchanged(self, manifest: BackupManifest) -> None:
-        """Raises `ArchiveError` if another save has changed or deleted the stored manifest."""
-        if not self.exists():
+    def _abort_if_displaced(self, manifest: BackupManifest) -> None:
+        """Raises `ArchiveError` if another save has changed the stored manifest, or has deleted it. In the second case,
+        it first removes the files that this save has written since.
+        """
+        try:
+            stored = self.manifest()
+        except Corruption:
+            if self.exists():
+                raise
             self._remove_files()
-            raise ArchiveError(f"{self.url} was deleted meanwhile, probably by a newer save with --keep")
-        if self.manifest() != manifest:
+            raise ArchiveError(f"{self.url} was deleted meanwhile, probably by a newer save with --keep") from None
+        if stored != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
     def save_states(
@@ -354,8 +360,11 @@ class BackupArchive:
 
     def _read_with_retries(self, file: str) -> bytes:
         for seconds in () if isinstance(self._files, LocalFileSystem) else RETRY_SECONDS:
-            with suppress(ArchiveError):
+            try:
                 return self._read(file, FILE_BYTES_MAX)
+            except ArchiveError as error:
+                if isinstance(error.__cause__, PermissionError):
+                    raise
             time.sleep(seconds)
         return self._read(file, FILE_BYTES_MAX)
 

@@ -58,22 +58,25 @@ class BackupKeyFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._keys = self._read()
+        self._data = self._read()
+        self._keys = self._parse(self._data)
 
     def load(self) -> dict[str, BackupKey]:
         """Returns the keys by id, in the file's order. A regular file is read again, so that a running scheduler
         follows a rotation. A pipe can be read only once.
         """
-        if os.path.isfile(self._path):
-            self._keys = self._read()
+        if os.path.isfile(self._path) and (data := self._read()) != self._data:
+            self._keys, self._data = self._parse(data), data
         return self._keys
 
-    def _read(self) -> dict[str, BackupKey]:
+    def _read(self) -> bytes:
         try:
             with self._path.open("rb") as file:
-                data = file.read(KEY_FILE_BYTES_MAX + 1)
+                return file.read(KEY_FILE_BYTES_MAX + 1)
         except OSError as error:
             raise ConfigError(f"the key file {self._path} cannot be read: {error.strerror}") from error
+
+    def _parse(self, data: bytes) -> dict[str, BackupKey]:
         advice = "`raftcache backup keygen FILE` makes a key file"
         if len(data) > KEY_FILE_BYTES_MAX:
             raise ConfigError(f"{self._path} is too large for a key file; {advice}")

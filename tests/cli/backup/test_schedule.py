@@ -365,13 +365,14 @@ def test_a_save_whose_backup_is_deleted_says_so_and_leaves_nothing(tmp_path: Pat
 
 
 def test_a_short_outage_of_the_store_does_not_end_a_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A long one does."""
+    """A long one does, and a denied permission does at once."""
     archive, shard = BackupArchive(f"memory://{tmp_path}", "one"), Shard()
     shard.run(Put(b"k", b"v"))
     manifest = archive.save_states([shard.records], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
-    replies = [OSError("503")] * 2 + [AuthTable().encode()] + [OSError("503")] * 3
+    replies = [OSError("503")] * 2 + [AuthTable().encode()] + [OSError("503")] * 3 + [PermissionError("403")]
     monkeypatch.setattr(archive_module, "RETRY_SECONDS", (0, 0))
     monkeypatch.setattr(MemoryFileSystem, "cat_file", Mock(side_effect=replies))
     assert AuthTable() == archive.read_auth(manifest)
-    with pytest.raises(ArchiveError, match="503"):
-        archive.read_auth(manifest)
+    for status in ("503", "403"):
+        with pytest.raises(ArchiveError, match=f": {status}"):
+            archive.read_auth(manifest)
