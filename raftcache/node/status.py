@@ -13,7 +13,6 @@ from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
-from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MIB
@@ -234,17 +233,9 @@ def disk_used_bytes(engine: Engine) -> int:
     for replica in engine.replicas.values():
         state = replica.state
         with suppress(StateLost, OSError):  # The replica meets the same error at its next step.
-            total += (
-                state.space()[0] + state.unused_bytes() if engine.registry.has_state(replica) else state.file_bytes()
-            )
+            total += state.allocated_bytes() if engine.registry.has_state(replica) else state.file_bytes()
             total += state.state_copies.draft_bytes()
     return total
-
-
-def disk_room_bytes(env: Env, engine: Engine) -> int:
-    """Estimates the bytes of new keys that fit: the free space, and that of the databases without their live keys."""
-    live = sum(each.machine.namespaces.total_usage().record_bytes for each in engine.replicas.values() if each.machine)
-    return usable_bytes(env) + max(0, disk_used_bytes(engine) - engine.wal.log_bytes - live)
 
 
 def _hot_slot(engine: Engine) -> int | None:

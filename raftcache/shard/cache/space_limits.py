@@ -25,6 +25,7 @@ from raftcache.shard.rpc.messages import SPACE_LIMITS, SpaceReport
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS, Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
+from raftcache.shard.state.headroom import log_room_bytes
 from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
@@ -144,11 +145,7 @@ class SpaceLimiter:
         """Computes this node's report, and logs each limit when it is first reached."""
         known, replicas = set(self._overheads), self._registry.replicas.values()
         try:
-            files = {
-                each: each.state.space()[0] + each.state.unused_bytes()
-                for each in replicas
-                if self._registry.has_state(each)
-            }
+            files = {each: each.state.allocated_bytes() for each in replicas if self._registry.has_state(each)}
             states = {each.shard: self._measure(each, size) for each, size in files.items() if _serves_slots(each)}
         except StateLost:
             return  # The replica meets the same error at its next step.
@@ -192,8 +189,7 @@ class SpaceLimiter:
         """
         storage = self._env.settings.storage
         spare = self._spare_disk_bytes() + temporary_bytes
-        # The log counts with its limit, whatever its present size. It needs four segments.
-        log_bytes = min(storage.log_bytes_max, max((file_bytes + spare) // 4, 4 * storage.segment_bytes))
+        log_bytes = log_room_bytes(self._env, file_bytes + spare)
         self._checkpointer.set_log_room(log_bytes)
         spare -= log_bytes
         space = file_bytes + max(0, spare)

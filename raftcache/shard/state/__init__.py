@@ -10,7 +10,7 @@ there.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
 - `snapshots`: streams checkpoints to followers that need them, and installs received ones.
 - `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.
-- `headroom`: says how much disk space should stay free for splits and compactions.
+- `headroom`: says how much disk space should stay free for splits and compactions, and how much is left for keys.
 - `backups`: retains the states that a backup reads.
 - `write_pacer`: slows writes that would fill the disk before a snapshot or a backup is sent.
 """

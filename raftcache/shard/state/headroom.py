@@ -1,13 +1,11 @@
-"""Says how much disk space a node should keep free for the work that copies a state: splits and compactions.
-
-It is the one rule behind the notice `disk_short` of `status` and `doctor`, and the alert RaftcacheDiskShort.
-"""
+"""Estimates how much disk space a node should keep free, and how much it has left for new keys."""
 
 from contextlib import suppress
 from typing import Final
 
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.storage.state.store import StateLost
 
@@ -22,10 +20,10 @@ SLOT_SHARE_MAX: Final = 0.8
 
 
 def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
-    """Returns how many more bytes should be free on this node's disk, or 0, and the work that needs most of them.
+    """Returns how many more bytes should be free on this node's disk, or 0, and the split or compaction that needs them.
 
     Data that may be evicted counts as free space, because it gives way when the disk runs short. So do the free pages
-    of its database.
+    of its database. This is the rule behind the notice `disk_short` and the alert RaftcacheDiskShort.
     """
     metadata = registry.metadata
     free, copy_bytes, work = float(env.disk_free()), 0.0, "store more data"
@@ -53,3 +51,25 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
     reserves = RESERVES - 1 if has_cache and not copy_bytes else RESERVES
     wanted = reserves * env.settings.storage.disk_free_bytes_min + EARLY_FACTOR * copy_bytes
     return max(0, int(wanted - free)), work
+
+
+def log_room_bytes(env: Env, space_bytes: int) -> int:
+    """Returns the log's part of `space_bytes`, whatever its present size. It needs four segments."""
+    storage = env.settings.storage
+    return min(storage.log_bytes_max, max(space_bytes // 4, 4 * storage.segment_bytes))
+
+
+def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> int:
+    """Returns about how many bytes of new keys fit on this node's disk, also in place of deleted and flushed keys.
+
+    The nodes of a host share its free space. An eighth of the databases is for the pages that checkpoints retain.
+    """
+    hosts = {node: entry.host_key for node, entry in registry.metadata.nodes.items()}
+    sharers = max(1, sum([host == hosts.get(registry.node) for host in hosts.values()]))
+    space, live = usable_bytes(env) // sharers + log_bytes, 0
+    for replica in registry.replicas.values():
+        if replica.machine is not None and registry.is_running(replica):
+            live += replica.machine.namespaces.total_usage().record_bytes
+            with suppress(StateLost):
+                space += replica.state.allocated_bytes()
+    return max(0, (space - log_room_bytes(env, space)) * 7 // 8 - live)

@@ -347,6 +347,10 @@ class StateStore:
         """Returns the bytes of the pages that hold no records, retained or not. Raises: `StateLost`."""
         return self._live.unused_bytes() if self._records is not None else 0
 
+    def allocated_bytes(self) -> int:
+        """Returns the bytes of all pages of the open database, used or not. Raises: `StateLost`."""
+        return self.space()[0] + self.unused_bytes()
+
     def retained_bytes(self) -> int:
         """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""
         return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0

@@ -14,6 +14,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.shard.cache import space_budgets
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
+from raftcache.shard.state.headroom import key_room_bytes
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
@@ -103,12 +104,17 @@ class SmallNodes:
         self.tick(25)
         return sum(share.keys for share in administer(self.nodes, self.admin.describe(name))[0].shares)
 
+    def room(self) -> int:
+        self.tick(1)
+        engine = self.small.engine
+        return key_room_bytes(self.small.server.env, engine.registry, log_bytes=engine.wal.log_bytes)
+
     def causes(self, name: str) -> list[str]:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
 
 
 def file_bytes(node: InProcessNode) -> int:
-    return sum(each.state.space()[0] + each.state.unused_bytes() for each in node.engine.replicas.values())
+    return sum(each.state.allocated_bytes() for each in node.engine.replicas.values())
 
 
 @pytest.mark.slow
@@ -465,3 +471,23 @@ def test_a_policy_makes_a_real_node_with_a_full_disk_writable_for_good(tmp_path:
             client.config_set("maxmemory-policy", "allkeys-lru")
             wait_until(lambda: accepts(300), "the eviction")
             assert accepts(6000)
+
+
+@pytest.mark.slow
+def test_the_room_for_keys_can_be_filled_and_returns_after_a_drop() -> None:
+    """No write is refused, and the dropped keys count as room at once."""
+    cluster = SmallNodes()
+    room = cluster.room()
+    cluster.create("kept", Eviction.NONE)
+    assert cluster.write("kept", room // 4300) > 150
+    assert cluster.room() < room // 20
+    administer(cluster.nodes, cluster.admin.drop("kept"))
+    assert room == pytest.approx(cluster.room(), rel=0.05)
+
+
+def test_the_nodes_of_a_host_share_its_room_for_keys() -> None:
+    """Each of them sees all the free space."""
+    cluster = SmallNodes(2)
+    alone, nodes = cluster.room(), cluster.small.engine.metadata.nodes
+    nodes.update({node: replace(entry, host="shared") for node, entry in nodes.items()})
+    assert 0.4 < cluster.room() / alone < 0.65

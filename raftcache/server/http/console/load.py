@@ -21,10 +21,11 @@ from raftcache.ids import CATALOG_SHARD, ReplicaId
 from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.node.status import disk_room_bytes, disk_used_bytes
+from raftcache.node.status import disk_used_bytes
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
+from raftcache.shard.state.headroom import key_room_bytes
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.telemetry.metrics import Metrics
@@ -131,14 +132,16 @@ class LoadRecorder:
     def _record_keys(self, windows: int) -> None:
         """Adds the keys of each open replica to the history, and forgets the shards that have left it."""
         replicas = self._node.engine.replicas.values() if self._node.engine is not None else ()
-        now = {
-            (
-                int(each.shard),
-                sum(hi - lo for lo, hi in each.machine.ranges),
-            ): each.machine.namespaces.total_usage().keys
-            for each in replicas
-            if each.machine and each.is_open and each.shard != CATALOG_SHARD and not (each.stopped or each.is_replaying)
-        }
+        now = {}
+        for each in replicas:
+            if (
+                each.machine
+                and each.is_open
+                and each.shard != CATALOG_SHARD
+                and not (each.stopped or each.is_replaying)
+            ):
+                slots = sum(hi - lo for lo, hi in each.machine.ranges)
+                now[int(each.shard), slots] = each.machine.namespaces.total_usage().keys
         for shard in now.keys() | self._key_history.keys():
             counts = ([now.get(shard)] * windows + self._key_history.pop(shard, []))[:WINDOWS_MAX]
             if any(count is not None for count in counts):
@@ -166,7 +169,7 @@ class LoadRecorder:
             "memory_used_bytes": self._memory_used(),
             "memory_free_bytes": env.memory_free(),
             "disk_free_bytes": env.disk_free(),
-            "disk_room_bytes": disk_room_bytes(env, engine) if engine else 0,
+            "disk_room_bytes": key_room_bytes(env, engine.registry, log_bytes=engine.wal.log_bytes) if engine else 0,
         }
 
     def _latencies(self) -> dict[str, float | None]:
