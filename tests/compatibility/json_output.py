@@ -133,7 +133,7 @@ WITHOUT_BASELINE = {
 }
 """The commands with `-o json` that the script leaves out, each with the reason."""
 
-_MAPS = ("fields", "labels", "namespace_keys")
+_MAPS = ("fields", "labels", "namespace_keys", "omitted")
 """The fields whose keys are data."""
 _TYPES = {str: "string", bool: "boolean", int: "number", float: "number", list: "array", dict: "object"}
 _FILES = {
