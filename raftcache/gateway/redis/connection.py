@@ -488,7 +488,7 @@ class RedisConnection(ClientSocket):
 
     def close_gracefully(self, now_ns: int) -> None:
         """Closes the connection as soon as the client is idle and outside a transaction. If the node is stopping, a
-        blocking command such as BLPOP ends with nil.
+        blocking command such as BLPOP is interrupted.
         """
         if self._listener.stopping:
             self.stopping = True

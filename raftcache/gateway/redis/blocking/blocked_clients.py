@@ -131,7 +131,6 @@ class _BlockedCommand(BlockingCommand):
         """What counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
         self.started_ns = owner.env.gateway.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
-        """The monotonic time of the timeout, or 0 if there is none."""
         self._owner = owner
         self._wait = wait
         self._pending = pending

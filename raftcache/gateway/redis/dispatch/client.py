@@ -190,14 +190,19 @@ class RedisClient(ClientState):
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
 
     def interrupt_blocking(self) -> None:
-        """Ends the client's blocking command, if any. If the node is stopping, the reply is nil. A disconnected client
-        gets no reply, and its later commands are dropped, as in Redis.
+        """Ends the client's blocking command, if any, because the node is stopping or the client has hung up.
+
+        A connected client that has set a timeout gets nil. Any other gets no reply, and its later commands are dropped,
+        as in Redis.
         """
         blocking = self.blocking
-        if blocking is not None:
-            if self.connection.hung_up:
-                self.connection.quit()
-            blocking.end(EncodedReply(b"") if self.connection.hung_up else NULL_ARRAY)
+        if blocking is None:
+            return
+        if blocking.deadline_ns and not self.connection.hung_up:
+            blocking.end(NULL_ARRAY)
+        else:
+            self.connection.quit()
+            blocking.end(EncodedReply(b""))
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 

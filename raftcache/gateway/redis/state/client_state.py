@@ -74,6 +74,8 @@ class BlockingCommand:
     """
 
     def __init__(self) -> None:
+        self.deadline_ns = 0
+        """The monotonic time of the timeout, or 0 if there is none."""
         self.is_waiting = False
         """Whether the client counts as blocked: its first attempt has found nothing, and it has no reply yet."""
 

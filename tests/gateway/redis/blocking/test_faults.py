@@ -194,13 +194,25 @@ def test_a_blocked_client_loses_its_rights() -> None:
 def test_a_node_that_stops_answers_nil() -> None:
     """A connection that has only reached its maximum age stays blocked, and closes after its reply."""
     servers = RedisServers(1)
-    stopped, aged = (block(servers.connect(servers.nodes[1]), "BLPOP q 0", *more) for more in (["BLPOP q 0"], []))
+    stopped, aged = (block(servers.connect(servers.nodes[1]), "BLPOP q 60", *more) for more in (["BLPOP q 60"], []))
     stopped.connection._listener.stopping = True
     for wire in (stopped, aged):
         wire.connection.close_gracefully(1)
     servers.connect(servers.nodes[1]).call("RPUSH q a")
     assert [None, None, [b"q", b"a"]] == stopped.replies(2) + aged.replies(1)
     assert (True, True) == (stopped.closed, aged.closed)
+
+
+@pytest.mark.parametrize("before", [[], ["BLPOP q 60"]], ids=["waiting", "queued"])
+@pytest.mark.parametrize("command", ["BLPOP q 0", "XREAD BLOCK 0 STREAMS q $"])
+def test_a_node_that_stops_disconnects_clients_without_a_timeout(command: str, before: list[str]) -> None:
+    """They expect no nil. The commands behind them are dropped, because their replies would be taken for that one."""
+    servers = RedisServers(1)
+    wire = block(servers.connect(servers.nodes[1]), *before, command, "SET later 1", "PING")
+    wire.connection._listener.stopping = True
+    wire.connection.close_gracefully(1)
+    assert None is servers.connect(servers.nodes[1]).call("GET later")
+    assert (True, b"*-1\r\n" * len(before)) == (wire.closed, bytes(wire.received))
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ def test_workers_survive_their_leader_and_get_nil_from_a_stopping_node(tmp_path:
             wait_for_blocked(0)
             workers = []
             for count in (1, 2, 3):
-                workers.append(pool.submit(client.brpop, ["q"], 0))
+                workers.append(pool.submit(client.brpop, ["q"], 600))
                 wait_for_blocked(count)
             client.lpush("q", "a")
             leader.kill()
