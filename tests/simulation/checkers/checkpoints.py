@@ -40,6 +40,8 @@ class CheckpointChecker:
     def __init__(self, node: SimulatedNode) -> None:
         self.refused: set[str] = set()
         """The paths of the database files that their replicas have refused."""
+        self.refusals_in_doubt: set[str] = set()
+        """Those whose refusal the disk has failed to sync, so that a restart may find it or not."""
         self._node = node
         self._manifests: dict[bytes, CheckpointManifest | None] = {}
         """Each content that a manifest file has had, decoded, or None if it is damaged."""
@@ -60,6 +62,7 @@ class CheckpointChecker:
         elif operation == "rename":
             # A replica without a manifest may give a snapshot the name of a database that it has deleted.
             self.refused.discard(f"{path}/{DATA_FILE}")
+            self.refusals_in_doubt.discard(f"{path}/{DATA_FILE}")
         if operation != "rename" or not path.endswith(f"/{MANIFEST_FILE}"):
             return
         disk, directory = self._node.disk, parent_of(path)
@@ -74,6 +77,11 @@ class CheckpointChecker:
             )
         except Corruption as damage:
             self.fail("checkpoint", f"{path} names a state that a power cut would not leave: {damage}")
+
+    def is_refused(self, path: str) -> bool:
+        """Returns whether a fault has made a replica refuse the database file at `path`, and the disk has kept that."""
+        manifests = self._surviving_manifests(parent_of(parent_of(path)))
+        return path in self.refused or (path in self.refusals_in_doubt and any(each.refused for each in manifests))
 
     def on_damage_found(self, path: str, reason: str) -> None:
         """Checks that a fault has damaged the database file at `path`, which the node has found damaged."""

@@ -45,7 +45,7 @@ class DiscardChecker:
 
     def _on_discard(self, node: SimulatedNode, replica: Replica, path: str) -> None:
         world, shard, key = self._world, replica.shard, replica.replica_id
-        if node.disk.damaged or path in node.checkpoints.refused:
+        if node.disk.damaged or node.checkpoints.is_refused(path):
             world.checker.count("damaged states discarded")
             self._discarded.get(shard, {}).pop(key, None)
             self._check_other_copies(node, replica)

@@ -272,10 +272,11 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
             if replica.machine is not None:
                 path = replica.state.data_path
                 engine.lifecycle.rebuild(replica, "simulated", from_peers=True)
-                # A refusal that the disk has failed to store does not count.
                 if replica.state._writer.sync_failure is None:
                     node.world.checker.count("states refused")
                     node.checkpoints.refused.add(path)
+                else:
+                    node.checkpoints.refusals_in_doubt.add(path)
         case "transfer":
             if replica.is_leader:
                 try:

@@ -4,7 +4,8 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.faults.plan import checkpointing, targeted
+from tests.simulation.faults.plan import checkpointing, draw_plan, targeted
+from tests.simulation.run import run
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.zoo import BUGS
 
@@ -74,3 +75,13 @@ def test_states_are_discarded_and_nothing_is_lost(plan: str, events: set[str]) -
 def test_a_broken_discard_is_caught(bug: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug violates the expected invariant within a few seeds."""
     assert_caught(bug, partial(targeted, name=BUGS[bug].habitat), by=invariant, first_seed=first_seed)
+
+
+@pytest.mark.slow
+def test_a_refusal_counts_if_it_outlives_its_failed_sync() -> None:
+    """The refused state is later discarded by the rules for damaged states, and not by those for intact ones."""
+    plan = draw_plan(1798906763, caches=True).only([0, 1])
+    assert ["failed manifest sync", "refuse state"] == [each.kind for each in plan.faults]
+    verdict = run(plan.seed, plan)
+    assert not verdict.problems
+    assert {"damaged states discarded"} == verdict.tally.keys() & {"damaged states discarded", "states refused"}
