@@ -129,7 +129,7 @@ class Permissions:
         return privilege in self.rights.privileges
 
     def needs_check(self, name: str) -> bool:
-        """Returns False if the user may certainly read and write every key of the namespace. It is cheap."""
+        """Returns whether some key of the namespace may be forbidden, so that the caller must ask `in_namespace`."""
         return not self.all_keys or "." in name  # Every temporary name has a dot.
 
     def in_namespace(self, name: str) -> NamespacePermissions:

@@ -54,7 +54,7 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
 
 
 def log_room_bytes(env: Env, space_bytes: int) -> int:
-    """Returns the log's part of `space_bytes`, whatever its present size. It needs four segments."""
+    """Returns the bytes to reserve for the log, if it shares `space_bytes` with the databases."""
     storage = env.settings.storage
     return min(storage.log_bytes_max, max(space_bytes // 4, 4 * storage.segment_bytes))
 
