@@ -204,6 +204,11 @@ class ClusterMetadata:
         """Returns whether the node is in the cluster and is neither drained nor leaving."""
         return node in self.nodes and self.nodes[node].state is NodeState.ACTIVE
 
+    def nodes_beside(self, node: NodeId) -> list[NodeId]:
+        """Returns the other nodes on the host of `node`, or none if it is not in the cluster."""
+        host = self.nodes[node].host_key if node in self.nodes else None
+        return [other for other, listed in self.nodes.items() if other != node and listed.host_key == host]
+
     def remaining_localities(self) -> dict[NodeId, Locality]:
         """Returns the zone, rack and host labels of each node that is not being removed from the cluster."""
         return {node: listed.locality for node, listed in self.nodes.items() if listed.state is not NodeState.LEAVING}

@@ -12,6 +12,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import ShardId
+from raftcache.shard.state.headroom import record_room_bytes
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 
 SHORTAGE_NS: Final = 600 * NS_PER_SECOND
@@ -65,11 +66,11 @@ def _fair_share(total: float, users: list[tuple[int, int]]) -> float:
 def disk_budget(space_bytes: int, *, largest_file_bytes: int) -> int:
     """Returns the budget for records, if the databases together may take `space_bytes`.
 
-    A copy of the largest file must still fit, because only a compaction gives its free pages to another shard. An
-    eighth of each file is for the pages that a checkpoint retains. Two thirds keep the disk less than 80 % full.
+    A copy of the largest file must still fit, because only a compaction gives its free pages to another shard. Two
+    thirds keep the disk less than 80 % full.
     """
     copy_bytes = min(largest_file_bytes, space_bytes // 2)
-    return min((space_bytes - copy_bytes) * 7 // 8, space_bytes * 2 // 3)
+    return min(record_room_bytes(space_bytes - copy_bytes), space_bytes * 2 // 3)
 
 
 class DelayedBudget:

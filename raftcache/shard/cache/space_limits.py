@@ -25,7 +25,7 @@ from raftcache.shard.rpc.messages import SPACE_LIMITS, SpaceReport
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS, Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
-from raftcache.shard.state.headroom import log_room_bytes
+from raftcache.shard.state.headroom import log_room_bytes, record_room_bytes
 from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
@@ -196,7 +196,7 @@ class SpaceLimiter:
         largest = max(map(_file_bytes_without_quota, states.values())) if len(states) > 1 else 0
         # A memtable's records may not be in the files yet, and evicting so few would not help a full disk.
         lasting = max(disk_budget(space, largest_file_bytes=largest), storage.memtable_bytes)
-        measured = min(lasting, max((space - temporary_bytes) * 7 // 8, storage.memtable_bytes))
+        measured = min(lasting, max(record_room_bytes(space - temporary_bytes), storage.memtable_bytes))
         now_ns = self._env.clock.monotonic_ns()
         budget = self._disk.update(measured, used=report.used_bytes, now_ns=now_ns, lasting=lasting)
         _limit_bytes(report, "disk", budget, states)
@@ -205,7 +205,7 @@ class SpaceLimiter:
             # A shard cannot use the free pages of another file. On a full disk, it needs more free pages of its own.
             reachable = state.file_bytes + max(spare, -state.file_bytes // 8)
             kept = max(storage.memtable_bytes, state.used_bytes if is_delayed else 0)
-            _limit_bytes(report, "disk", max(reachable * 7 // 8, kept), {shard: state})
+            _limit_bytes(report, "disk", max(record_room_bytes(reachable), kept), {shard: state})
             if storage.shard_bytes_max:
                 # Writes stop at 90 %, where records in the memtable count twice.
                 _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})
@@ -236,11 +236,10 @@ class SpaceLimiter:
 
     def _spare_disk_bytes(self) -> int:
         """Returns the space that this node has for its log and for the growth of its databases."""
-        env, own = self._env, self._registry.node
-        hosts = {node: entry.host_key for node, entry in self._registry.metadata.nodes.items()}
+        env, registry = self._env, self._registry
         spare = env.disk_free() + self._wal.log_bytes - env.settings.storage.disk_free_bytes_min
-        for node, report in self._reports.items():
-            if node != own and hosts.get(node) == hosts.get(own):
+        for node in registry.metadata.nodes_beside(registry.node):
+            if (report := self._reports.get(node)) is not None:
                 # The nodes of one host share a disk, and must not all count on the same free space.
                 spare -= report.used_bytes // 4
         return spare

@@ -32,6 +32,7 @@ from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
+from raftcache.shard.state.headroom import RETAINED_DIVISOR
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.state.write_pacer import CATCH_UP_LOG_FACTOR
 from raftcache.storage.state.manifest import SyncFailed
@@ -46,8 +47,6 @@ FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 LOG_SEGMENTS_MIN = 3
 """Even on a full disk, the log may keep its current segment, the one before it and the spare."""
-RETAINED_DIVISOR = 8
-"""A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 FLUSH_BYTES_FACTOR = 32
 """Flushing a memtable may grow the database's file by this many times the memtable's size. A small record takes 256
 bytes in memory, but writing it to a large database can take two new pages.

@@ -15,6 +15,8 @@ EARLY_FACTOR: Final = 1.5
 """The headroom is this many times the largest copy, so that the warning comes while that copy still fits."""
 COMPACTED_SHARE: Final = 1 / 3
 """A database is compacted when its records take at most this share of its file."""
+RETAINED_DIVISOR: Final = 8
+"""A new checkpoint is due when the pages retained for the current one reach an eighth of the state's size."""
 SLOT_SHARE_MAX: Final = 0.8
 """A shard is never split automatically if one slot has more than this share of its data."""
 
@@ -59,17 +61,21 @@ def log_room_bytes(env: Env, space_bytes: int) -> int:
     return min(storage.log_bytes_max, max(space_bytes // 4, 4 * storage.segment_bytes))
 
 
+def record_room_bytes(file_bytes: int) -> int:
+    """Returns the bytes of records that fit into databases of `file_bytes`, beside the pages that checkpoints retain."""
+    return file_bytes * (RETAINED_DIVISOR - 1) // RETAINED_DIVISOR
+
+
 def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> int:
     """Returns about how many bytes of new keys fit on this node's disk, also in place of deleted and flushed keys.
 
-    The nodes of a host share its free space. An eighth of the databases is for the pages that checkpoints retain.
+    The nodes of a host get equal parts of its free space, because new keys spread over all of them.
     """
-    hosts = {node: entry.host_key for node, entry in registry.metadata.nodes.items()}
-    sharers = max(1, sum([host == hosts.get(registry.node) for host in hosts.values()]))
+    sharers = 1 + len(registry.metadata.nodes_beside(registry.node))
     space, live = usable_bytes(env) // sharers + log_bytes, 0
     for replica in registry.replicas.values():
         if replica.machine is not None and registry.is_running(replica):
             live += replica.machine.namespaces.total_usage().record_bytes
             with suppress(StateLost):
                 space += replica.state.allocated_bytes()
-    return max(0, (space - log_room_bytes(env, space)) * 7 // 8 - live)
+    return max(0, record_room_bytes(space - log_room_bytes(env, space)) - live)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from raftcache.errors import Corruption
 from raftcache.ids import ReplicaId
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.state.checkpoints import RETAINED_DIVISOR
+from raftcache.shard.state.headroom import RETAINED_DIVISOR
 from raftcache.statemachine.model.records import Records
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import parent_of
