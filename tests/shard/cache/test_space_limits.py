@@ -474,15 +474,17 @@ def test_a_policy_makes_a_real_node_with_a_full_disk_writable_for_good(tmp_path:
 
 
 @pytest.mark.slow
-def test_the_room_for_keys_can_be_filled_and_returns_after_a_drop() -> None:
-    """No write is refused, and the dropped keys count as room at once."""
-    cluster = SmallNodes()
+def test_the_room_for_keys_can_be_filled_again_after_a_drop() -> None:
+    """No write is refused, although the second keys fit only into the free pages that the first have left."""
+    cluster = SmallNodes(disk_free_bytes_min=256 << 10)  # eight segments, as by default
     room = cluster.room()
     cluster.create("kept", Eviction.NONE)
     assert cluster.write("kept", room // 4300) > 150
     assert cluster.room() < room // 20
     administer(cluster.nodes, cluster.admin.drop("kept"))
     assert room == pytest.approx(cluster.room(), rel=0.05)
+    cluster.create("restored", Eviction.NONE)
+    assert cluster.write("restored", room // 4300) > 150
 
 
 def test_the_nodes_of_a_host_share_its_room_for_keys() -> None:
