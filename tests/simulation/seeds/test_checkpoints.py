@@ -1,11 +1,11 @@
 """Worlds with many checkpoints, crashes and damaged states; and the broken builds that they must catch."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from tests.simulation.faults.plan import checkpointing, draw_plan, targeted
-from tests.simulation.run import run
+from tests.simulation.faults.plan import Fault, Plan, checkpointing, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.zoo import BUGS
 
@@ -80,8 +80,10 @@ def test_a_broken_discard_is_caught(bug: str, invariant: str, first_seed: int) -
 @pytest.mark.slow
 def test_a_refusal_counts_if_it_outlives_its_failed_sync() -> None:
     """The refused state is later discarded by the rules for damaged states, and not by those for intact ones."""
-    plan = draw_plan(1798906763, caches=True).only([0, 1])
-    assert ["failed manifest sync", "refuse state"] == [each.kind for each in plan.faults]
-    verdict = run(plan.seed, plan)
-    assert not verdict.problems
-    assert {"damaged states discarded"} == verdict.tally.keys() & {"damaged states discarded", "states refused"}
+
+    def draw(seed: int) -> Plan:
+        plan = targeted(seed, "no room for repairs")
+        refusal = plan.faults[0]
+        return replace(plan, faults=(Fault(refusal.at_ms - 1, "failed manifest sync", refusal.node), refusal))
+
+    assert "states refused" not in assert_passes_with({"damaged states discarded"}, draw)
