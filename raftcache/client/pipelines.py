@@ -32,9 +32,12 @@ class Pipeline(PipelineMethods):
     raise. It blocks while `window` operations await their response. The writes of a slot take effect in the order in
     which they were enqueued, and so do all operations on one key, also if some are retried.
 
-    Leaving the block waits for all responses. If an exception ends it, writes that may have been sent fail with
-    `AmbiguousResult`, and the other operations with `ClientClosed`. A pipeline is thread-safe. Entering it while it is
-    open raises `RuntimeError`.
+    A future cannot be cancelled. Its callbacks may enqueue operations, which never blocks, but they must not wait for
+    another future of the pipeline: one thread completes them all.
+
+    Leaving the block waits for all responses, also to what callbacks enqueue meanwhile. If an exception ends it, writes
+    that may have been sent fail with `AmbiguousResult`, and the other operations with `ClientClosed`. A pipeline is
+    thread-safe. Entering it while it is open raises `RuntimeError`.
     """
 
     def __init__(self, driver: SyncDriver, timeout: float, window: int) -> None:
@@ -81,7 +84,7 @@ class Pipeline(PipelineMethods):
 
     def _send(self, state: PipelineState) -> None:
         """Runs the flow. A second thread completes the futures, so that their callbacks delay no request in flight."""
-        deferred: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # The window bounds it.
+        deferred: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # one item for each unfinished future at most
 
         def complete() -> None:
             try:
@@ -106,9 +109,9 @@ class Pipeline(PipelineMethods):
         if state is None:
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
         future: Future[T] = Future()
+        future.set_running_or_notify_cancel()  # Otherwise `cancel` would claim to have stopped the operation.
         with self._has_room:
-            # A callback would wait for ever, because only its own thread makes room.
-            while not state.try_enqueue(operation, future, force=threading.current_thread() is self._completer):
+            while not state.try_enqueue(operation, future, by_callback=threading.current_thread() is self._completer):
                 self._has_room.wait()
         return future
 
@@ -125,6 +128,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         print(await get)
 
     It works as `Pipeline` does. Awaiting a method waits for space in the window, and gives a future of the result.
+    Cancelling that future discards the result, and does not stop the operation.
     """
 
     def __init__(self, driver: AsyncDriver, timeout: float, window: int) -> None:

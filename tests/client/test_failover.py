@@ -147,7 +147,7 @@ class Storm:
 
     def count_in_pipeline(self, rc: Client) -> None:
         with rc.pipeline(window=50) as pipeline:
-            self.pipeline_is_full = lambda: not pipeline._state._room
+            self.pipeline_is_full = lambda: pipeline._state._unfinished >= pipeline._state._window
             while not self.stopping:
                 self.futures.append(pipeline.incr(self.pipeline.key))
                 self.futures[-1].add_done_callback(lambda _: self.pipeline.add())

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import uuid
+from concurrent.futures import Future
 from typing import Any
 
 import pytest
@@ -230,21 +231,23 @@ async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Clust
         assert 2 == await increment()
 
 
-def test_a_callback_may_enqueue_into_a_full_window(client: Client, name: str) -> None:
-    """It must not wait, because its own thread is the one that makes room."""
-    again, enqueued, caller = threading.Event(), threading.Event(), threading.current_thread()
+def test_callbacks_may_enqueue_into_a_full_window_and_after_the_end_of_the_block(client: Client, name: str) -> None:
+    """Each increment enqueues the next, and the block waits for the last one."""
+    futures: list[Future[int]] = []
 
-    def follow_up(_: object) -> None:
-        if threading.current_thread() is not caller:
-            pipeline.incr(name)
-            enqueued.set()
-        else:
-            again.set()
+    def follow_up(_: object = None) -> None:
+        if len(futures) < 50:
+            futures.append(pipeline.incr(name))
+            futures[-1].add_done_callback(follow_up)
 
     with client.pipeline(window=1) as pipeline:
-        again.set()
-        while again.is_set():  # A future that is done already calls back in this thread.
-            again.clear()
-            pipeline.get(name).add_done_callback(follow_up)
-        assert enqueued.wait(TIMEOUT_SECONDS)
-    assert 2 == client.incr(name)
+        follow_up()
+    assert list(range(1, 51)) == [each.result(0) for each in futures]
+
+
+def test_a_future_does_not_claim_to_be_cancelled(client: Client, name: str) -> None:
+    """Its write takes effect in any case."""
+    with client.pipeline() as pipeline:
+        future = pipeline.incr(name)
+        assert not future.cancel()
+    assert 1 == future.result(0)

@@ -5,11 +5,11 @@
 Rules of this file:
 - an idle sender is woken by a new operation, and a busy one takes it within `POLL_SECONDS`;
 - the *window* limits the operations whose futures are not completed. Callers wait while it is full;
-- futures are completed outside of the lock, because their callbacks may block, or use the client.
+- futures are completed outside of the lock, because their callbacks may block, or use the client;
+- a callback may enqueue into a full or closed pipeline: its own thread makes the room, and the closing waits for it.
 """
 
 from collections.abc import Callable
-from concurrent.futures import InvalidStateError
 from contextlib import nullcontext
 from functools import partial
 from operator import call
@@ -49,7 +49,9 @@ class PipelineState:
         """`on_room` is called whenever `try_enqueue` may succeed again, or would raise."""
         self._core = core
         self._timeout = timeout
-        self._room = window
+        self._window = window
+        self._unfinished = 0
+        """The operations whose futures are not completed, or whose callbacks still run."""
         self._on_room = on_room
         self._lock = RLock()
         self._queue: list[tuple[Operation[Any], FutureLike]] = []
@@ -57,7 +59,7 @@ class PipelineState:
         """The unfinished operations that the sender has, by their position in the pipeline."""
         self._idle: Waiter | None = None
         """The event for which `run` waits while the queue is empty."""
-        self._is_closed = False
+        self._is_closed = self._is_aborted = False
         self._span = core.tracer.start("PIPELINE") if core.tracer.is_active() else None
         self._endpoint = ""
         self._enqueued = 0
@@ -71,21 +73,21 @@ class PipelineState:
             self.abort()
             raise
 
-    def try_enqueue(self, operation: Operation[Any], future: FutureLike, *, force: bool = False) -> bool:
-        """Queues an operation if the window has room or with `force`. Returns whether it did. Raises: `ClientClosed`."""
+    def try_enqueue(self, operation: Operation[Any], future: FutureLike, *, by_callback: bool = False) -> bool:
+        """Queues an operation if the window has room, and returns whether it did. Raises: `ClientClosed`."""
         with self._lock:
-            if self._is_closed or self._core.closed:
+            if self._is_aborted or self._core.closed or (self._is_closed and not by_callback):
                 raise ClientClosed("the client is closed" if self._core.closed else "the pipeline is closed")
-            if self._room <= 0 and not force:
+            if self._unfinished >= self._window and not by_callback:
                 return False
             self._queue.append((operation, future))
-            self._room -= 1
+            self._unfinished += 1
             self._enqueued += 1
             self._wake()
             return True
 
     def close(self) -> None:
-        """Accepts no more operations. `run` ends when it has finished the others."""
+        """Accepts no more operations, except from callbacks. `run` ends when all are finished."""
         with self._lock:
             self._is_closed = True
             self._wake()
@@ -93,7 +95,8 @@ class PipelineState:
     def abort(self, cause: RaftCacheError | None = None) -> None:
         """Closes the pipeline, fails its unfinished operations, and ends its span. It may be called again."""
         with self._lock:
-            self.close()
+            self._is_aborted = True
+            self._wake()
             running, queue, self._running, self._queue = self._running, self._queue, {}, []
         error = cause or ClientClosed("the pipeline was ended")
         unknown = AmbiguousResult(f"the write may have been applied: {error.message}")
@@ -121,7 +124,7 @@ class PipelineState:
         """Returns True as soon as an operation is queued, or False at the pipeline's end."""
         while not self._core.closed:
             with self._lock:
-                if self._queue or self._is_closed:
+                if self._queue or self._is_aborted or (self._is_closed and not self._unfinished):
                     return bool(self._queue)
                 idle = self._idle = new_waiter()
             yield WaitFor(idle, IDLE_SECONDS)
@@ -153,13 +156,12 @@ class PipelineState:
                 span.record_outcome(outcome)
             if future.done():
                 continue
-            try:
-                if isinstance(outcome, RaftCacheError):
-                    future.set_exception(outcome)
-                else:
-                    future.set_result(outcome)
-            except InvalidStateError:
-                pass  # Another thread has just cancelled it.
+            if isinstance(outcome, RaftCacheError):
+                future.set_exception(outcome)
+            else:
+                future.set_result(outcome)
         with self._lock:
-            self._room += len(settled)
+            self._unfinished -= len(settled)
+            if self._is_closed:
+                self._wake()
         self._on_room()
