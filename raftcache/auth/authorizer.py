@@ -468,7 +468,7 @@ class Authorizer:
     def require_key(self, login: Login, action: str, namespace: str, key: bytes, *, reads: bool, writes: bool) -> None:
         """Requires the right to read `key` if `reads`, and the right to write it if `writes`."""
         permissions = self.permissions(login, action)
-        if permissions.all_keys:
+        if not permissions.needs_check(namespace):
             return
         allowed = permissions.in_namespace(namespace)
         if writes and not allowed.writable.contains(key):
@@ -481,7 +481,7 @@ class Authorizer:
     ) -> None:
         """Like `require_key`, for every key of `[lo, hi)`. A `hi` of None means no upper bound."""
         permissions = self.permissions(login, action)
-        if permissions.all_keys:
+        if not permissions.needs_check(namespace):
             return
         allowed = permissions.in_namespace(namespace)
         keys = "this key" if hi == lo + b"\0" else "all these keys"

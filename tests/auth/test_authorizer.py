@@ -67,6 +67,15 @@ def test_only_the_right_credentials_sign_in(bench: AuthBench) -> None:
     assert {"UNAUTHENTICATED"} == {outcome(bench, login) for login in wrong}
 
 
+def test_a_user_of_all_keys_has_none_of_a_temporary_namespace(bench: AuthBench) -> None:
+    """The console's key browser and running watches rely on these two checks alone."""
+    authorizer, login = bench.authorizer, bench.add_user("writer", "readwrite")
+    for require, keys in ((authorizer.require_key, [b"k"]), (authorizer.require_range, [b"", None])):
+        require(login, "test", "shop.old", *keys, reads=True, writes=True)
+        with pytest.raises(PermissionDenied):
+            require(login, "test", "shop.restoring-0123abcd", *keys, reads=True, writes=False)
+
+
 def test_header_gives_basic_and_bearer_credentials(bench: AuthBench) -> None:
     """A malformed header signs nobody in, not even by the certificate."""
     change_ada(bench, certificate_name="c", password_hashes=(cheap_hash(b"with:colon"),))

@@ -134,11 +134,11 @@ class WatchStream:
         longer signed in, or this node's auth table is missing or may be stale.
         """
         try:
-            permissions = self._gateway.authorizer.permissions(self._peer.login, WATCH)
+            self._gateway.authorizer.permissions(self._peer.login, WATCH)
         except RaftCacheError as error:
             self._refuse(error)
             return
-        if self._watchers and not permissions.all_keys:
+        if self._watchers:
             self._watches().for_each(list(self._watchers.values()), self._check_watcher)
         if self.accepts_events:
             self._resume_watchers()

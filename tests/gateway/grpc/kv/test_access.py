@@ -468,6 +468,16 @@ def test_a_watcher_ends_when_its_user_loses_any_of_its_keys() -> None:
     assert ([[], [], [b"m:1"]], []) == ([stream.keys(watch_id) for watch_id in range(3)], stream.finished)
 
 
+def test_a_watcher_of_a_temporary_namespace_ends_with_the_right_to_administer_it() -> None:
+    """The user keeps all keys of the other namespaces, and their watchers."""
+    scene, name = Scene("admin"), "shop.restoring-0123abcd"
+    scene.node.namespaces = scene.node.namespaces.with_new(name, NamespaceChange())
+    _, stream = watch_stream(scene)
+    assert not any(response.ended for response in stream.watch(0).watch(1, namespace=name).read())
+    scene.auth.set_roles("ada", "readwrite")
+    assert {1: "PERMISSION_DENIED"} == {each.watch_id: each.error.reason for each in stream.read() if each.ended}
+
+
 def test_a_watch_on_a_paused_node_waits_for_the_missed_revocation() -> None:
     """The node may hear of a later write first. A watcher that has kept its rights misses nothing."""
     scene = Scene()
