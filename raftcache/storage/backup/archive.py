@@ -243,7 +243,7 @@ class BackupArchive:
 
     def _abort_if_displaced(self, manifest: BackupManifest) -> None:
         """Raises `ArchiveError` if another save has changed the stored manifest, or has deleted it. In the second case,
-        it first removes the files that this save has written since.
+        it first removes the backup's remaining files.
         """
         try:
             stored = self.manifest()
