@@ -13,7 +13,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import CollectionChanged, InvalidRequest, NotCached
+from raftcache.errors import CollectionChanged, InvalidRequest, NotCached, RaftCacheError
 from raftcache.gateway.redis.blocking.messages import KeyWaiter, WaiterUpdate
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.ids import NodeId
@@ -108,7 +108,8 @@ class KeyQueue:
         """The clients, oldest first, including the woken ones."""
         self.claimed_count = 0
         """The number of the key's elements that woken clients are expected to take."""
-        self.awaits_pages = False
+        self.is_postponed = False
+        """Whether the key could not be read, and another look is scheduled."""
 
     def available(self, collection: Collection | None) -> int:
         """Returns how many elements these clients can take from the key's `collection`, which is None if it has none. It
@@ -143,8 +144,8 @@ class ShardWaiters:
     keys raise `Unavailable` once the term has ended.
     """
 
-    def __init__(self, reader: ReplicaReader, wake_later: Callable[[KeyQueue], None]) -> None:
-        """`wake_later` gets each queue whose key is being read from the disk."""
+    def __init__(self, reader: ReplicaReader, wake_later: Callable[[KeyQueue, RaftCacheError], None]) -> None:
+        """`wake_later` gets each queue whose key cannot be read yet, and the reason."""
         self._wake_later = wake_later
         self.reader = reader
         self.nodes: dict[NodeId, NodeWaiters] = {}
@@ -217,11 +218,9 @@ class ShardWaiters:
                 revision = entry.mod_revision
                 collection = decode_collection(entry.root, reader.pages_of(entry, queue.namespace), 0)
             available = queue.available(collection)
-        except NotCached:
-            self._wake_later(queue)
+        except (NotCached, CollectionChanged) as reason:
+            self._wake_later(queue, reason)
             return
-        except CollectionChanged:
-            return  # The end of the commit brings another look.
         except InvalidRequest:
             available = _FOR_ALL  # Their attempts report the lost page.
         queue.wake(available, revision, len(queue.waiters))

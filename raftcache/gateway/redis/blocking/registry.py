@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import NotCached, RaftCacheError, Unavailable
 from raftcache.gateway.redis.blocking.messages import HOLD_NS, SILENCE_NS, TICK_NS, WOKEN_ATTEMPTS_MAX, WaiterUpdate
 from raftcache.gateway.redis.blocking.queues import KeyQueue, NodeWaiters, ShardWaiters, release_claim
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -111,14 +111,24 @@ class WaiterRegistry(Waiters):
         shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
         return None
 
-    def _wake_later(self, shard_id: ShardId, queue: KeyQueue) -> None:
-        if not queue.awaits_pages:
-            queue.awaits_pages = True
-            self._env.node.env.prefetcher.wait(partial(self._on_pages_loaded, shard_id, queue))
+    def _wake_later(self, shard_id: ShardId, queue: KeyQueue, reason: RaftCacheError) -> None:
+        """Looks at the key of `queue` again when its pages are loaded, or a tick later if a large commit is changing it.
+        A commit such as that of XREADGROUP or XACK wakes nobody at its end.
+        """
+        if queue.is_postponed:
+            return
+        queue.is_postponed = True
+        look_again = partial(self._wake_postponed, shard_id, queue)
+        if isinstance(reason, NotCached):
+            self._env.node.env.prefetcher.wait(look_again)
+        else:
+            self._env.loop.call_later(TICK_NS / NS_PER_SECOND, look_again)
 
-    def _on_pages_loaded(self, shard_id: ShardId, queue: KeyQueue) -> None:
-        queue.awaits_pages = False
-        self.on_written(shard_id, queue.namespace, [queue.key])
+    def _wake_postponed(self, shard_id: ShardId, queue: KeyQueue) -> None:
+        queue.is_postponed = False
+        shard = self._shards.get(shard_id)
+        if shard is not None:
+            self._env.pacer.start(self._wake_all(shard, [queue]))
 
     def _leading(self, shard_id: ShardId, now_ns: int) -> ShardWaiters:
         """Returns the waiters of a shard that this node leads. Each term starts with none.

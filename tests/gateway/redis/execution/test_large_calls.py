@@ -7,6 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection
+from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
+from raftcache.gateway.redis.blocking.queues import ShardWaiters
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
@@ -21,6 +23,7 @@ from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESP
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Scan, ScanResult
 from tests.framework.auth import prefix_role
+from tests.framework.gateway.blocked_clients import at_once, block, pass_ticks
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire, Words, script
 from tests.framework.gateway.split_servers import SplitServers
 from tests.framework.nodes.cluster import SHARD, InProcessNode
@@ -155,6 +158,34 @@ def test_a_collection_is_not_read_between_its_pages_and_its_root() -> None:
         assert reader.page(entry, namespace, machine_of(leader).first_keys(PAGES, 1)[0]) is None
 
     assert 80 == interrupt(servers, wire, [[b"RPUSH", b"list", *KEYS]], lambda machine: machine.mid_command, read)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_consumer_that_registers_during_a_large_commit_is_woken_after_it() -> None:
+    """Its stream cannot be read meanwhile, and the commit of another group adds no entry that would wake it."""
+    servers = tiny()
+    nodes, other = servers.nodes, servers.connect(servers.nodes.lead())
+    other.pipeline(*[[b"XADD", b"s", b"*", b"f", key] for key in KEYS], "XGROUP CREATE s a $", "XGROUP CREATE s b 0")
+    other.call("XGROUP CREATECONSUMER s b c")  # A new consumer's event would wake the waiters.
+    nodes.hold_calls = lambda call: call.kind == UPDATE_WAITERS.number and b"\x01s" in call.payload
+    consumer = block(servers.connect(), "XREADGROUP GROUP a c BLOCK 0 STREAMS s >")
+    servers.until(lambda: bool(nodes.held))
+    entry_id = other.call("XADD s * f new")
+
+    def register(leader: InProcessNode) -> None:
+        nodes.hold_calls = lambda call: False
+        nodes.let_go(nodes.held.pop())
+        nodes.deliver_mail()
+        assert servers.by_node[leader]._waiters._shards[SHARD].queues
+
+    def is_changing_stream(machine: StateMachine) -> bool:
+        return machine.mid_command and bool(machine.table.written_collections)
+
+    with patch.object(ShardWaiters, "sweep"):  # With many waited keys, it comes only after seconds.
+        interrupt(servers, other, ["XREADGROUP GROUP b c STREAMS s >"], is_changing_stream, register)
+        pass_ticks(servers, 2)
+        assert [[b"s", [[entry_id, [b"f", b"new"]]]]] == at_once(consumer)
 
 
 @pytest.mark.slow
