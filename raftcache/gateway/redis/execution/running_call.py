@@ -157,6 +157,7 @@ class RunningCall:
         earlier = [start for start in call.part_starts or [] if start <= len(self.replies)]
         if earlier:
             call.commands, call.part_starts = call.commands[: earlier[-1]], earlier[:-1]
+            self._untried = self._unrequested_keys = None
         self.reset()
         return bool(earlier)
 

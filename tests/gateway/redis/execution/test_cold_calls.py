@@ -9,8 +9,9 @@ import pytest
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.execution.pausing import _CommandStack
-from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
+from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, RunningCall
 from raftcache.statemachine.model.collection_records import GARBAGE
+from tests.framework.gateway.blocked_clients import block
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, Words, script
 from tests.framework.nodes.replica_state import cold_pages, make_cold
 
@@ -335,3 +336,24 @@ def test_a_deep_pipeline_on_a_slow_disk_may_outlast_one_deadline(command: str, r
                 disks.enter_context(node.page_cache.hanging())
             servers.tick()
     assert {reply} == set(wire.replies(len(names)))
+
+
+@pytest.mark.interpreted
+def test_a_pipeline_that_is_cut_at_a_handoff_requests_no_pages_for_its_rest() -> None:
+    """It has missed pages before the cut, and misses them again in its shorter run."""
+    wire, maybe_cut, cuts = filled(), RunningCall.maybe_cut, list[tuple[RunningCall, int]]()
+    servers, cache = wire.servers, wire.servers.nodes[1].page_cache
+    blocked = block(servers.connect(servers.nodes[1]), "BLPOP jobs 0")
+
+    def cut_and_drop_pages(run: RunningCall) -> bool:
+        cache.prefetcher._recent.clear()
+        cache.drop()
+        cuts.append((run, run.restarts))
+        return maybe_cut(run)
+
+    make_cold(servers.nodes)
+    with patch.object(RunningCall, "maybe_cut", cut_and_drop_pages):
+        replies = wire.pipeline("HLEN hash", "RPUSH jobs a", "LPOP jobs", "LINDEX list 99", "ZSCORE ranks k9")
+    assert ([150, 1, None, b"1", b"1"], [[b"jobs", b"a"]]) == (replies, blocked.replies(1))
+    ((run, restarts_before_cut),) = cuts
+    assert 0 < restarts_before_cut < run.restarts
