@@ -447,13 +447,12 @@ class Raft:
         Raises (all definite, nothing was appended):
             NotLeader: this replica does not lead.
             Unavailable: a leader transfer is in progress.
-            Overloaded: the uncommitted entries would exceed `uncommitted_bytes_max`.
+            Overloaded: the uncommitted entries have reached `uncommitted_bytes_max`.
         """
         self._check_may_propose()
-        size = len(data)
-        # An empty proposal costs nothing, and one into an empty tail must pass however large, or it never could.
+        # The proposal's own size does not count, or a stream of small ones could keep a large one out for ever.
         bytes_max = self.config.settings.uncommitted_bytes_max
-        if size and self.uncommitted_bytes and self.uncommitted_bytes + size > bytes_max:
+        if data and self.uncommitted_bytes >= bytes_max:
             raise Overloaded(
                 f"{self.uncommitted_bytes} uncommitted bytes; the limit is {bytes_max}",
                 metadata={"limit": "uncommitted_bytes_max"},

@@ -268,7 +268,7 @@ GUARDS = [
     Guard(
         "proposals are bounded",
         "test_pitfalls::test_pitfall_29_proposals_are_bounded_without_a_quorum",
-        (("if size and self.uncommitted_bytes and", "if False and"),),
+        (("if data and self.uncommitted_bytes", "if False and self.uncommitted_bytes"),),
     ),
     Guard(
         "nothing is applied that is not durable here",

@@ -206,11 +206,10 @@ def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
 
 
 def test_uncommitted_bytes_are_bounded() -> None:
-    """A proposal beyond `uncommitted_bytes_max` is refused definitely until commits free space, unless it is empty or
-    the only one.
-    """
+    """At `uncommitted_bytes_max`, a proposal is refused definitely until commits free space, unless it is empty."""
     shell = leader(uncommitted_bytes_max=300)
-    shell.propose(bytes(1000))  # the first passes whatever its size
+    shell.propose(bytes(100))
+    shell.propose(bytes(1000))  # below the limit, one of any size passes
     shell.run()
     with pytest.raises(Overloaded) as caught:
         shell.call("propose", bytes(1))
