@@ -7,7 +7,8 @@ the node's timeout, and a client retries after its own. The bound of twelve simu
 timeout; the time that seeds really need is reported.
 
 The majority may include a replica that has lost its state. The shard must still commit, if another replica has a state
-and their logs together continue it.
+and their logs together continue it. A shard need not commit if its leader has made its majority depend on the other
+nodes before it could notice that they are gone, for example by promoting a learner there.
 """
 
 from __future__ import annotations
@@ -53,15 +54,23 @@ def heal_a_majority(world: World) -> int:
             if node.server is not None:
                 node.end("left out", "kill", 1)
     world.heal(core)
-    waiting = start_probes(world)
-    took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
+    waiting, without_majority = start_probes(world), set[int]()
+    raft = world.plan.settings.raft
+    noticed_ns = world.now_ns + 2 * raft.election_timeout_ticks * raft.tick_ns
+
+    def have_committed() -> bool:
+        if world.now_ns <= noticed_ns:
+            without_majority.update(_shards_without_majority(world))
+        return not waiting()
+
+    took = run_until(world, have_committed, bound_ms=BOUND_MS)
     if took < 0 and not world.problems and (further_ms := _refill_ms(world) + _catch_up_ms(world)):
-        more = run_until(world, lambda: not waiting(), bound_ms=further_ms)
+        more = run_until(world, have_committed, bound_ms=further_ms)
         took = -1 if more < 0 else BOUND_MS + more
     if took < 0 and not world.problems:
-        excused = [
+        excused = (without_majority & _shards_without_majority(world)).union(
             each for each in (CATALOG_SHARD, *world.splits.needed()) if _needs_an_absent_state(each, core, world)
-        ]
+        )
         if stuck := [
             shard for shard in waiting() if shard not in excused and world.splits.parents.get(shard) not in excused
         ]:
@@ -69,7 +78,7 @@ def heal_a_majority(world: World) -> int:
                 "liveness", f"{sorted(core)} are healed for {BOUND_MS} ms, and shards {stuck} have not committed"
             )
         else:
-            world.checker.count("shards that needed the state of an absent node")
+            world.checker.count("shards that needed an absent node")
     return took
 
 
@@ -89,6 +98,19 @@ def start_probes(world: World) -> Callable[[], list[int]]:
 def _healed_replicas(world: World) -> list[Replica]:
     engines = [engine for node in world.healed if (engine := world.nodes[node].engine) is not None]
     return [replica for engine in engines for replica in engine.replicas.values()]
+
+
+def _shards_without_majority(world: World) -> set[int]:
+    """Returns the shards in which a healed replica knows a configuration whose majority needs another node."""
+    absent = {
+        each for node in world.nodes.values() if node.node not in world.healed for each in world.replicas_of(node)
+    }
+    return {
+        replica.shard
+        for replica in _healed_replicas(world)
+        for half in (replica.raft.configuration.voters, replica.raft.configuration.voters_outgoing)
+        if half and len(set(half) - absent) < majority_of(len(half))
+    }
 
 
 def _refill_ms(world: World) -> int:

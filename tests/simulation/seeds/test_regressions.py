@@ -13,7 +13,8 @@ from itertools import permutations
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import Index, NodeId, ShardId
+from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.raft.configuration import ConfigurationChange
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.settings import EngineSettings
 from tests.framework.settings import with_settings
@@ -179,6 +180,30 @@ def test_a_follower_that_gets_one_entry_in_each_round_trip_is_alive() -> None:
     victim.degraded = "slow disk"
     assert heal_a_majority(world) > BOUND_MS
     assert [] == world.problems
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("after_ms", "problems"), [(500, []), (3_000, ["liveness"])])
+def test_a_leader_may_promote_an_absent_learner_only_until_it_can_notice(
+    after_ms: int, problems: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A voter and the learner are left out, so the promotion stops the shard. The probe comes after it."""
+    world = started(replace(calm_plan(EngineSettings()), nodes=5, left_out="cut"))
+    [(_, leader)] = world.leaders_of(SHARD)
+    spare = next(node for node in world.nodes.values() if node.engine.local(SHARD) is None)
+    core, send, replicas_of = (
+        frozenset(world.nodes) - {follower_of(world).node, spare.node},
+        Probe.send,
+        world.replicas_of,
+    )
+    learner = ReplicaId(1_000)
+    monkeypatch.setattr(world, "replicas_of", lambda node: replicas_of(node) + [learner] * (node is spare))
+    monkeypatch.setattr("tests.simulation.checkers.liveness.choose_core", lambda _: core)
+    monkeypatch.setattr(Probe, "send", lambda probe: world.after((after_ms + 100) * NS_PER_MS, partial(send, probe)))
+    promotion = ConfigurationChange(add_voters=(learner,))
+    world.after(after_ms * NS_PER_MS, partial(leader.raft.propose_configuration, promotion))
+    assert -1 == heal_a_majority(world)
+    assert problems == [problem.kind for problem in world.problems]
 
 
 def test_callbacks_keep_their_order_when_a_node_is_healed() -> None:
