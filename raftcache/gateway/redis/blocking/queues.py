@@ -109,7 +109,7 @@ class KeyQueue:
         self.claimed_count = 0
         """The number of the key's elements that woken clients are expected to take."""
         self.is_postponed = False
-        """Whether the key could not be read, and another look is scheduled."""
+        """Whether the key could not be read, and will be read again later."""
 
     def available(self, collection: Collection | None) -> int:
         """Returns how many elements these clients can take from the key's `collection`, which is None if it has none. It

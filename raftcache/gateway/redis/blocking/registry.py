@@ -72,8 +72,10 @@ class WaiterRegistry(Waiters):
         for queue in islice(queues.values(), HANDOFF_QUEUES_MAX):
             try:
                 available = queue.available(collection) if queue.takes else 0
+            except NotCached:
+                available = 1  # The attempt waits for the page, and finds out.
             except RaftCacheError:
-                available = 0  # A page is cold, for example. The commit brings another look.
+                available = 0  # The commit wakes the clients.
             for each in queue.wake(available, 0, WOKEN_ATTEMPTS_MAX - batch.woken_count):
                 batch.woken_count += 1
                 batch.woken_keys.setdefault(key, []).extend(each.destinations)
@@ -88,7 +90,6 @@ class WaiterRegistry(Waiters):
 
     def on_late(self, batch: CallBatch) -> None:
         shard = self._shards.get(batch.shard)
-        batch.woken_count = WOKEN_ATTEMPTS_MAX
         for waiter, is_awaited in list(batch.woken.items()):
             node = None if shard is None else shard.nodes.get(NodeId(waiter[0]))
             if is_awaited and node is not None and not batch.has_ended:

@@ -67,7 +67,7 @@ class CallBatch:
         """The batches of different groups take turns."""
         self.holds_slot = holds_slot
         """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call,
-        unless conflicts have sent it to the slot's queue.
+        unless a conflict or a handoff has sent it to the slot's queue.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
@@ -86,7 +86,11 @@ class CallBatch:
         """The keys for which the batch has ever woken a client, each with the destinations of those clients."""
         self.resume: Callable[[], None] | None = None
         """Continues the batch while it waits for woken clients, and is otherwise None."""
+        self.on_pages: Callable[[], None] | None = None
+        """Continues the batch while it waits for the pages of a woken client's attempt, and is otherwise None."""
         self.has_waited = False
+        self.is_late = False
+        """Whether the time for which the batch may wait for woken clients is over."""
         self.has_ended = False
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
@@ -160,11 +164,16 @@ class CallBatch:
         """Returns the oldest namespace epoch of the batch's calls."""
         return min([run.call.namespaces_epoch for run in self.calls()])
 
-    def may_hand_off(self, view: BatchView) -> bool:
+    def may_hand_off(self) -> bool:
         """Returns whether the attempts of blocked clients may join this run of the batch."""
-        is_ordinary = self.holds_slot and self.latch is None and view.reader.wait_for_pages is None
         first = self.finished[0] if self.finished else self.unfinished[0] if self.unfinished else None
-        return is_ordinary and first is not None and not first.alone
+        return self.holds_slot and self.latch is None and not self.is_late and first is not None and not first.alone
+
+    def stop_waiting_for_pages(self) -> None:
+        """Calls `on_pages`, unless that has been done."""
+        resume, self.on_pages = self.on_pages, None
+        if resume is not None:
+            resume()
 
     def stop_waiting_for(self, waiter: WaiterId) -> None:
         """Notes that the attempt of a woken client is in the queue, or will not come."""

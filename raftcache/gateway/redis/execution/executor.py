@@ -97,7 +97,9 @@ needs about ten iterations of the event loop.
 LINK_POLL_SECONDS: Final = 0.02
 """The time between two checks of a congested link. At 1 Gbit/s it sends 2.5 MB meanwhile."""
 HANDOFF_SECONDS: Final = 0.1
-"""How long a batch waits for the attempts of the clients that it has woken. Its slot stands still meanwhile."""
+"""How long a batch waits for the attempts of the clients that it has woken, and for their pages. Its slot stands still
+meanwhile.
+"""
 
 
 class Waiters:
@@ -385,8 +387,7 @@ class CallExecutor:
                 batch.unfinished.popleft().reset()
                 self._wait_for_memory(run, size, partial(self._enqueue, run))
             except NotCached:
-                self._restart_later(batch, view, run)
-                if not batch.holds_slot:
+                if not self._on_missing_page(batch, view, run):
                     return
             except RaftCacheError as refusal:
                 if isinstance(refusal, CollectionChanged) and run.view is not None:
@@ -407,8 +408,25 @@ class CallExecutor:
             if self._is_turn_over() and (batch.unfinished or (view.changed and self._turn_bytes > TURN_BYTES_MAX)):
                 self._make_due(batch)
                 return
-        if batch.resume is None:
+        if batch.resume is None and (batch.holds_slot or not self._maybe_rerun_for_handoff(batch, view)):
             self._commit(batch, view)
+
+    def _maybe_rerun_for_handoff(self, batch: CallBatch, view: BatchView) -> bool:
+        """Moves a suspended call that has filled a blocked client's key to its slot's queue, and returns whether it did.
+        The call runs there without suspension, on the pages that it has just loaded. If they are gone, it has no handoff.
+        """
+        run = batch.finished[0] if batch.finished and batch.operations is None else None
+        if run is None or run.alone or run.has_tried_handoff or not self._waiters.waited_keys(batch, view.filled_keys):
+            return False
+        run.has_tried_handoff, run.may_suspend = True, False
+        batch.discard_run()
+        self._move_to_slot(batch)
+        return True
+
+    def _move_to_slot(self, batch: CallBatch) -> None:
+        """Ends a batch that has run beside its slot, and appends its call to the slot's queue."""
+        self._end(batch)
+        self._enqueue(batch.unfinished.popleft())
 
     def _take_woken(self, batch: CallBatch, view: BatchView) -> bool:
         """Adds the attempts of woken clients to a batch whose calls have all run, and returns whether there were any.
@@ -423,12 +441,21 @@ class CallExecutor:
                 return False
             if any(batch.woken.values()):
                 batch.resume = partial(self._make_due, batch)
-                if not batch.has_waited:
-                    batch.has_waited = True
-                    self._call_later(HANDOFF_SECONDS, partial(self._waiters.on_late, batch))
+                self._limit_handoff(batch)
                 return False
             batch.take_attempts()
         return True
+
+    def _limit_handoff(self, batch: CallBatch) -> None:
+        """Ends the handoffs of a batch `HANDOFF_SECONDS` after it has first waited for one."""
+        if not batch.has_waited:
+            batch.has_waited = True
+            self._call_later(HANDOFF_SECONDS, partial(self._end_handoff, batch))
+
+    def _end_handoff(self, batch: CallBatch) -> None:
+        batch.is_late = True
+        batch.stop_waiting_for_pages()
+        self._waiters.on_late(batch)
 
     def _on_filled(self, batch: CallBatch, shared: BatchView, view: SlotView) -> None:
         """Wakes the clients that wait for the keys which a call has filled, and promises them those keys."""
@@ -440,8 +467,10 @@ class CallExecutor:
                 view.promised_keys = view.promised_keys.union([key], batch.woken_keys[key])
 
     def _hand_off(self, batch: CallBatch, view: BatchView, key: bytes, item: ViewEntry | None) -> None:
-        if item is not None and item.collection is not None and batch.may_hand_off(view):
+        if item is not None and item.collection is not None and batch.may_hand_off():
+            wait, view.reader.wait_for_pages = view.reader.wait_for_pages, None  # Only a command can be suspended.
             self._waiters.hand_off(batch, key, item.collection)
+            view.reader.wait_for_pages = wait
 
     def _commit(self, batch: CallBatch, view: BatchView) -> None:
         """Requests the next of the batch's `final_operations`, or sends the responses if there is none."""
@@ -550,19 +579,35 @@ class CallExecutor:
 
     # --- Waiting for the disk -----------------------------------------------------------------------------------------
 
-    def _restart_later(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> None:
-        """Has the running call begin again when its pages are loaded."""
+    def _on_missing_page(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:
+        """Has the running call begin again when its pages are loaded. Returns whether the batch goes on meanwhile.
+
+        A call keeps its place in a handoff: a pipeline that has woken a client ends before the part that needs the page,
+        and the batch waits for the pages of a woken client's attempt.
+        """
+        has_promised = run.view is not None and run.view.promised_keys is not shared.promised_keys
+        if has_promised and run.maybe_cut():
+            return True
         self._request_ahead(shared, run)
         run.restarts += 1
-        if batch.holds_slot:
-            batch.unfinished.popleft().reset()
-            self._node.env.prefetcher.wait(partial(self._restart, run), self._next_deadline_ns())
-        else:
+        prefetcher, deadline_ns = self._node.env.prefetcher, self._next_deadline_ns()
+        if not batch.holds_slot:
+            run.may_suspend = run.restarts >= RESTARTS_MAX
             batch.discard_run()
-            self._node.env.prefetcher.wait(partial(self._make_due, batch), self._next_deadline_ns())
+            prefetcher.wait(partial(self._make_due, batch), deadline_ns)
+            return False
+        run.reset()
+        if run.call.waiter and batch.woken_keys and batch.may_hand_off():
+            batch.on_pages = partial(self._make_due, batch)
+            self._limit_handoff(batch)
+            prefetcher.wait(batch.stop_waiting_for_pages, deadline_ns)
+            return False
+        prefetcher.wait(partial(self._restart, batch.unfinished.popleft()), deadline_ns)
+        return True
 
     def _restart(self, run: RunningCall) -> None:
-        if run.restarts == RESTARTS_MAX:
+        if run.restarts >= RESTARTS_MAX and not run.may_suspend:
+            run.may_suspend = True
             self._make_due(CallBatch(run.call, deque([run]), holds_slot=False))
         else:
             self._enqueue(run)
@@ -651,8 +696,7 @@ class CallExecutor:
             return
         if not batch.holds_slot:
             if batch.latch is not None or batch.unfinished[0].may_write:
-                self._end(batch)
-                self._enqueue(batch.unfinished.popleft())
+                self._move_to_slot(batch)
                 return
             batch.busy_keys, batch.read_index = keys, None
             self._latched_reads.append(batch)

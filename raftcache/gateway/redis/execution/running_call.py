@@ -2,7 +2,7 @@
 
 A call that needs a cold page leaves its batch, and begins again once the page is loaded, so that the slot's other calls
 go on. That takes quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are
-*suspended* where the page is missing. The call then has a batch of its own, and holds up its slot only after a conflict.
+*suspended* where the page is missing. The call then has a batch of its own. It holds up its slot only after a conflict.
 """
 
 from bisect import bisect_left, bisect_right
@@ -68,6 +68,10 @@ class RunningCall:
         """The encoded result of the last run. It is valid only once the batch is committed or confirmed."""
         self.restarts = 0
         """How many runs have ended at a page that was not cached."""
+        self.may_suspend = False
+        """See `SlotView.may_suspend`."""
+        self.has_tried_handoff = False
+        """Whether the call has returned to its slot's queue after a suspended run, to serve blocked clients."""
         self._unrequested_keys: Iterator[bytes] | None = None
         self._requested_keys: list[bytes] = []
         self._untried: list[int] | None = None
@@ -97,7 +101,7 @@ class RunningCall:
         """Starts a run of the commands on top of `batch`, and returns its view."""
         call = self.call
         view = self.view = SlotView(batch, call, self.meter, self._gateway.limits)
-        view.may_suspend, view.removed_fields_max = self.restarts >= RESTARTS_MAX, self.removed_fields_max
+        view.may_suspend, view.removed_fields_max = self.may_suspend, self.removed_fields_max
         if self.restarts:
             # A command such as SPOP must choose the elements again whose pages it has requested.
             self._seed = self._seed or view.random.getrandbits(60)

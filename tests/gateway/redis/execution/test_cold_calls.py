@@ -11,7 +11,7 @@ from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.execution.pausing import _CommandStack
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, RunningCall
 from raftcache.statemachine.model.collection_records import GARBAGE
-from tests.framework.gateway.blocked_clients import block
+from tests.framework.gateway.blocked_clients import block, pass_ticks
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, Wire, Words, script
 from tests.framework.nodes.replica_state import cold_pages, make_cold
 
@@ -357,3 +357,116 @@ def test_a_pipeline_that_is_cut_at_a_handoff_requests_no_pages_for_its_rest() ->
     assert ([150, 1, None, b"1", b"1"], [[b"jobs", b"a"]]) == (replies, blocked.replies(1))
     ((run, restarts_before_cut),) = cuts
     assert 0 < restarts_before_cut < run.restarts
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        (["LREM list 0 absent", "RPUSH jobs a", "LPOP jobs"], [0, 1, None]),
+        (["RPUSH jobs a", "LREM list 0 absent", "LPOP jobs", "INCR k1"], [1, 0, None, 2]),
+    ],
+)
+def test_a_suspended_pipeline_does_not_overtake_a_blocked_client(commands: list[str], expected: list[object]) -> None:
+    """It runs again in its slot's queue."""
+    wire = filled()
+    servers, cache = wire.servers, wire.servers.nodes[1].page_cache
+    wire.call("RPUSH list" + " element" * 2_000)
+    blocked = block(servers.connect(servers.nodes[1]), "BLPOP jobs 0")
+    make_cold(servers.nodes)
+    waits = cache.waits
+    assert (expected, [[b"jobs", b"a"]]) == (wire.pipeline(*commands), blocked.replies(1))
+    assert cache.waits > waits + RESTARTS_MAX
+
+
+@pytest.mark.parametrize("destination", ["list", "new"])
+def test_a_handoff_waits_for_the_pages_of_the_woken_client(destination: str) -> None:
+    """BLMOVE needs its destination only when it has an element."""
+    wire = filled()
+    blocked = block(wire.servers.connect(wire.servers.nodes[1]), f"BLMOVE jobs {destination} LEFT LEFT 0")
+    make_cold(wire.servers.nodes)
+    assert ([1, None], [b"a"]) == (wire.pipeline("RPUSH jobs a", "LPOP jobs"), blocked.replies(1))
+
+
+def test_a_handoff_wakes_a_consumer_whose_group_is_on_a_cold_page() -> None:
+    """XADD does not need that page. The entry is still added and delivered in one commit."""
+    wire, groups = filled(), [f"XGROUP CREATE s {name} $ MKSTREAM" for name in NAMES]
+    wire.pipeline(*groups, *["XADD s * f " + "v" * 100] * 50, "XREADGROUP GROUP k7 a STREAMS s >")
+    blocked = block(wire.servers.connect(wire.servers.nodes[1]), "XREADGROUP GROUP k7 a BLOCK 0 STREAMS s >")
+    make_cold(wire.servers.nodes)
+    machine = wire.servers.nodes[1].replica().machine
+    before, added = machine.revision, wire.call("XADD s * f v")
+    assert [[[b"s", [[added, [b"f", b"v"]]]]]] == blocked.replies(1)
+    assert before + 1 == machine.revision
+
+
+def test_a_handoff_does_not_wait_for_a_disk_that_hangs() -> None:
+    """The push commits alone, and the woken client takes its element when the disk is back."""
+    wire = filled()
+    node = wire.servers.nodes[1]
+    blocked = block(wire.servers.connect(node), "BLMOVE jobs list LEFT LEFT 0")
+    make_cold(wire.servers.nodes)
+    wire.pipeline("HSET jobs a 1", "DEL jobs")
+    with node.page_cache.hanging():
+        wire.received.clear()
+        wire.send("RPUSH jobs a")
+        wire.servers.nodes.run()
+        assert not wire.received
+        pass_ticks(wire.servers, 2)
+        assert b":1\r\n" == wire.received
+    assert [b"a"] == blocked.replies(1)
+
+
+@pytest.mark.parametrize("cold_read", ["HLEN hash", "LREM list 0 absent"])
+def test_a_pipeline_that_misses_a_page_after_its_push_keeps_the_handoff(cold_read: str) -> None:
+    """The client waits at a follower, and so could not be woken a second time soon enough."""
+    wire = filled(3)
+    servers = wire.servers
+    blocked = block(servers.connect(next(node for node in servers.nodes if not node.leads())), "BLPOP jobs 0")
+    pass_ticks(servers, 2)
+    make_cold(servers.nodes)
+    assert wire.pipeline("RPUSH jobs a", cold_read, "LPOP jobs")[-1] is None
+    assert [[b"jobs", b"a"]] == blocked.replies(1)
+
+
+def test_a_woken_client_with_cold_pages_keeps_its_turn() -> None:
+    """The younger one would take both elements."""
+    wire = filled()
+    older, younger = (
+        block(wire.servers.connect(wire.servers.nodes[1]), command)
+        for command in ("BLMOVE jobs list LEFT LEFT 0", "BLMPOP 0 1 jobs LEFT COUNT 5")
+    )
+    make_cold(wire.servers.nodes)
+    wire.call("RPUSH jobs a b")
+    assert ([b"a"], [[b"jobs", [b"b"]]]) == (older.replies(1), younger.replies(1))
+
+
+def test_a_push_whose_pages_do_not_fit_into_memory_holds_up_no_other_write() -> None:
+    """It gives up its handoff, and never waits for the disk in its slot's queue."""
+    wire = filled()
+    servers, node = wire.servers, wire.servers.nodes[1]
+    wire.call("RPUSH list" + " element" * 2_000)
+    blocked = block(servers.connect(node), "BLPOP jobs 0")
+    make_cold(servers.nodes)
+    node.page_cache.drop(pages_max=20)
+    wire.send("MULTI", "LREM list 0 absent", "RPUSH jobs a", "EXEC")
+    batches = servers.by_node[node]._executor._batches
+    while node.scheduler.step():
+        running = [run.view for each in batches.values() for batch in each for run in batch.unfinished]
+        assert not any(view.is_suspended for view in running if view is not None)
+    assert ([0, 1], [[b"jobs", b"a"]]) == (wire.replies(4)[-1], blocked.replies(1))
+
+
+def test_a_suspended_pipeline_may_fail_after_its_push() -> None:
+    """The disk hangs until the deadline. The call has no effect, and the client stays blocked."""
+    wire = filled(settings=RedisSection(deadline_ms=2_000))
+    servers, node = wire.servers, wire.servers.nodes[1]
+    wire.call("RPUSH list" + " element" * 2_000)
+    blocked = block(servers.connect(node), "BLPOP jobs 0")
+    make_cold(servers.nodes)
+    wire.send("LINDEX list 1000", "RPUSH jobs a", "LREM list 0 absent")
+    waits = node.page_cache.waits
+    while node.page_cache.waits < waits + RESTARTS_MAX + 10:
+        assert node.scheduler.step()
+    with node.page_cache.hanging():
+        pass_ticks(servers, 40)
+    assert (0, b"") == (servers.connect(node).call("LLEN jobs"), blocked.received)
