@@ -229,7 +229,7 @@ class Gateway:
         """Checks the rights on the operation's keys. Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`."""
         authorizer, login = self.authorizer, peer.login
         if authorizer.permissions(login, method).all_keys:
-            return
+            return  # `namespace_for` has checked a temporary namespace.
         if isinstance(operation, KeyOperation) and not operation.has_conditions():
             # Most requests are of this kind, and `accesses` would cost more than the check.
             name, reads, writes = self.routes.namespace_name(operation.namespace), operation.reads(), operation.writes()
@@ -250,8 +250,7 @@ class Gateway:
         if not name:
             return self.routes.namespace(name)
         authorizer, login = self.authorizer, peer.login
-        permissions = authorizer.permissions(login, method)
-        if permissions.needs_check(name) and not permissions.in_namespace(name[:_NAME_LENGTH_CUT]).any_key:
+        if not authorizer.permissions(login, method).may_use(name):
             raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
         return self.routes.namespace(name)
 
