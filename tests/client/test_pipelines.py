@@ -12,7 +12,7 @@ from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
 from raftcache.errors import RaftCacheError
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
-from tests.framework.processes.cluster import Cluster
+from tests.framework.processes.cluster import Cluster, wait_until
 
 
 @pytest.fixture
@@ -234,14 +234,18 @@ async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Clust
 def test_callbacks_may_enqueue_into_a_full_window_and_after_the_end_of_the_block(client: Client, name: str) -> None:
     """Each increment enqueues the next, and the block waits for the last one."""
     futures: list[Future[int]] = []
+    main = threading.current_thread()
 
     def follow_up(_: object = None) -> None:
+        if threading.current_thread() is not main:
+            wait_until(lambda: pipeline._state._is_closed, "the end of the block")
         if len(futures) < 50:
             futures.append(pipeline.incr(name))
             futures[-1].add_done_callback(follow_up)
 
     with client.pipeline(window=1) as pipeline:
         follow_up()
+        assert len(futures) < 50, "no callback was left to the pipeline's thread"
     assert list(range(1, 51)) == [each.result(0) for each in futures]
 
 

@@ -51,7 +51,7 @@ class PipelineState:
         self._timeout = timeout
         self._window = window
         self._unfinished = 0
-        """The operations whose futures are not completed, or whose callbacks still run."""
+        """The number of operations whose futures are not completed, or whose callbacks still run."""
         self._on_room = on_room
         self._lock = RLock()
         self._queue: list[tuple[Operation[Any], FutureLike]] = []
@@ -74,7 +74,9 @@ class PipelineState:
             raise
 
     def try_enqueue(self, operation: Operation[Any], future: FutureLike, *, by_callback: bool = False) -> bool:
-        """Queues an operation if the window has room, and returns whether it did. Raises: `ClientClosed`."""
+        """Queues an operation if the window has room, and returns whether it did. A future's callback sets
+        `by_callback`: it cannot wait, so it may exceed the window, and enqueue after `close`. Raises: `ClientClosed`.
+        """
         with self._lock:
             if self._is_aborted or self._core.closed or (self._is_closed and not by_callback):
                 raise ClientClosed("the client is closed" if self._core.closed else "the pipeline is closed")
