@@ -205,11 +205,12 @@ def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
     assert shell.raft.role is RaftRole.FOLLOWER
 
 
-def test_uncommitted_bytes_are_bounded() -> None:
+@pytest.mark.parametrize("sizes", [[1000], [100, 1000]])
+def test_uncommitted_bytes_are_bounded(sizes: list[int]) -> None:
     """At `uncommitted_bytes_max`, a proposal is refused definitely until commits free space, unless it is empty."""
     shell = leader(uncommitted_bytes_max=300)
-    shell.propose(bytes(100))
-    shell.propose(bytes(1000))  # below the limit, one of any size passes
+    for size in sizes:
+        shell.propose(bytes(size))  # below the limit, one of any size passes
     shell.run()
     with pytest.raises(Overloaded) as caught:
         shell.call("propose", bytes(1))
