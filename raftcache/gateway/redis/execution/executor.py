@@ -100,6 +100,8 @@ HANDOFF_SECONDS: Final = 0.1
 """How long a batch waits for the attempts of the clients that it has woken, and for their pages. Its slot stands still
 meanwhile.
 """
+SLOW_DISK_NS: Final[int] = NS_PER_SECOND
+"""How long no handoff waits for pages after one has waited in vain."""
 
 
 class Waiters:
@@ -166,6 +168,7 @@ class CallExecutor:
         """The bytes of the commands of the calls that wait for memory."""
         self._granted: list[Callable[[], None]] = []
         """The functions that continue the calls whose wait for memory is over."""
+        self._slow_disk_until_ns = 0
         self._requests: list[Request] = []
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
@@ -454,6 +457,8 @@ class CallExecutor:
 
     def _end_handoff(self, batch: CallBatch) -> None:
         batch.is_late = True
+        if batch.on_pages is not None:
+            self._slow_disk_until_ns = self._gateway.clock.monotonic_ns() + SLOW_DISK_NS
         batch.stop_waiting_for_pages()
         self._waiters.on_late(batch)
 
@@ -597,7 +602,8 @@ class CallExecutor:
             prefetcher.wait(partial(self._make_due, batch), deadline_ns)
             return False
         run.reset()
-        if run.call.waiter and batch.woken_keys and batch.may_hand_off():
+        is_handoff = bool(run.call.waiter and batch.woken_keys) and batch.may_hand_off()
+        if is_handoff and self._gateway.clock.monotonic_ns() >= self._slow_disk_until_ns:
             batch.on_pages = partial(self._make_due, batch)
             self._limit_handoff(batch)
             prefetcher.wait(batch.stop_waiting_for_pages, deadline_ns)

@@ -400,10 +400,10 @@ def test_a_handoff_wakes_a_consumer_whose_group_is_on_a_cold_page() -> None:
 
 
 def test_a_handoff_does_not_wait_for_a_disk_that_hangs() -> None:
-    """The push commits alone, and the woken client takes its element when the disk is back."""
+    """The push commits alone, and the next one does not wait at all. The clients are served when the disk is back."""
     wire = filled()
     node = wire.servers.nodes[1]
-    blocked = block(wire.servers.connect(node), "BLMOVE jobs list LEFT LEFT 0")
+    blocked = [block(wire.servers.connect(node), "BLMOVE jobs list LEFT LEFT 0") for _ in range(2)]
     make_cold(wire.servers.nodes)
     wire.pipeline("HSET jobs a 1", "DEL jobs")
     with node.page_cache.hanging():
@@ -413,7 +413,10 @@ def test_a_handoff_does_not_wait_for_a_disk_that_hangs() -> None:
         assert not wire.received
         pass_ticks(wire.servers, 2)
         assert b":1\r\n" == wire.received
-    assert [b"a"] == blocked.replies(1)
+        wire.send("RPUSH jobs b")
+        wire.servers.nodes.run()
+        assert b":1\r\n:2\r\n" == wire.received
+    assert [[b"a"], [b"b"]] == sorted(each.replies(1) for each in blocked)
 
 
 @pytest.mark.parametrize("cold_read", ["HLEN hash", "LREM list 0 absent"])
