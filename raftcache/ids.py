@@ -66,15 +66,20 @@ _SUFFIX = rf"(?P<temporary>{_TEMPORARY})|\{REPLACED_MARK}[0-9a-f]{{8}}|\{OLD_SUF
 _RESERVED = re.compile(rf"(?P<base>.+?)(?:{_SUFFIX})+")
 
 
+def cut_name(namespace: str) -> str:
+    """Returns a client's namespace name, short enough to be cached or quoted. A name that is too long stays invalid."""
+    return namespace[: NAMESPACE_NAME_BYTES_MAX + 1]
+
+
 def base_name(namespace: str) -> str:
     """Returns the name without its reserved suffixes. All rights on a namespace follow from this name."""
-    found = _RESERVED.fullmatch(namespace[: NAMESPACE_NAME_BYTES_MAX + 1])
+    found = _RESERVED.fullmatch(cut_name(namespace))
     return found["base"] if found else namespace
 
 
 def is_temporary(namespace: str) -> bool:
     """Returns whether the name is that of a copy which a restore or conversion fills."""
-    found = _RESERVED.fullmatch(namespace[: NAMESPACE_NAME_BYTES_MAX + 1])
+    found = _RESERVED.fullmatch(cut_name(namespace))
     return bool(found and found["temporary"])
 
 

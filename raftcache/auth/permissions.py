@@ -4,7 +4,7 @@ from bisect import bisect_right
 from typing import Final
 
 from raftcache.auth.roles import Access, Privilege, Role
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, UserId, base_name, is_temporary
+from raftcache.ids import UserId, base_name, cut_name, is_temporary
 from raftcache.key_range import KeyRange, prefix_end
 
 NAMESPACES_CACHED_MAX: Final = 128
@@ -134,7 +134,7 @@ class Permissions:
 
     def may_use(self, name: str) -> bool:
         """Returns whether the user may read or write some key of the namespace. `name` may have any length."""
-        return not self.needs_check(name) or self.in_namespace(name[: NAMESPACE_NAME_BYTES_MAX + 1]).any_key
+        return not self.needs_check(name) or self.in_namespace(cut_name(name)).any_key
 
     def in_namespace(self, name: str) -> NamespacePermissions:
         """Returns what the user may do in the namespace with this name, which need not exist."""

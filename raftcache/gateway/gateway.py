@@ -28,7 +28,7 @@ from raftcache.errors import (
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, base_name
+from raftcache.ids import base_name, cut_name
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.limits import limit_metadata
@@ -43,9 +43,6 @@ from raftcache.statemachine.operations import (
 from raftcache.telemetry.metrics import Metrics
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
-
-_NAME_LENGTH_CUT: Final = NAMESPACE_NAME_BYTES_MAX + 1
-"""A client's namespace name is cut to this length before it is cached or quoted. Every valid name is shorter."""
 
 _SIZE_LIMIT: Final = re.compile(
     r"limits\.(?!in_flight|connections|memory|session|idempotency)(\w+_max)\b|redis\.script_(?:cpu_ms|memory_bytes)\b"
@@ -129,7 +126,7 @@ class Gateway:
         else:
             found = _SIZE_LIMIT.search(error.metadata.get("setting") or error.message)
         if found is not None and (not found[1] or hasattr(self.limits, found[1])):
-            user, namespace = self.authorizer.user_name(login), namespace[:_NAME_LENGTH_CUT]
+            user, namespace = self.authorizer.user_name(login), cut_name(namespace)
             self.on_event("call_too_large", reason=found[0], command=command, user=user, namespace=namespace)
 
     def report_removal(self, event: str, login: Login, *, command: str, namespace: str, began_ms: int) -> None:
@@ -141,7 +138,7 @@ class Gateway:
             began = datetime.fromtimestamp(began_ms / 1000, UTC).isoformat(timespec="milliseconds")
             self.on_event(
                 event,
-                namespace=namespace[:_NAME_LENGTH_CUT],
+                namespace=cut_name(namespace),
                 command=command,
                 user=(self.authorizer.enabled and self.authorizer.user_name(login)) or "anybody",
                 client=login.address,
@@ -251,7 +248,7 @@ class Gateway:
             return self.routes.namespace(name)
         authorizer, login = self.authorizer, peer.login
         if not authorizer.permissions(login, method).may_use(name):
-            raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
+            raise authorizer.deny(login, method, f"read or write any key in namespace {cut_name(name)!r}")
         return self.routes.namespace(name)
 
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:

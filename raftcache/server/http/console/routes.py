@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler
 
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX
+from raftcache.ids import cut_name
 from raftcache.node.node import Node
 from raftcache.server.http.application import connection_of
 from raftcache.server.http.console import clients, cluster, load
@@ -127,7 +127,7 @@ class WebConsole:
         """Serves a request of the key browser with the result of `read(request, namespace)`."""
         self._rules.require_key_browser(request)
         try:
-            document = await read(request, request.query.get("namespace", DEFAULT_NAME)[: NAMESPACE_NAME_BYTES_MAX + 1])
+            document = await read(request, cut_name(request.query.get("namespace", DEFAULT_NAME)))
         except (NamespaceNotFound, InvalidRequest) as error:
             status = 404 if isinstance(error, NamespaceNotFound) else 400
             return web.json_response({"error": error.message}, status=status)
