@@ -203,6 +203,14 @@ class ReplicaReader:
                 table.records.nonblocking = False
             self.wait_for_pages()
 
+    def call_without_waiting(self, read: Callable[[], object]) -> None:
+        """Calls `read`, whose reads raise `NotCached` even if `wait_for_pages` is set."""
+        wait, self.wait_for_pages = self.wait_for_pages, None
+        try:
+            read()
+        finally:
+            self.wait_for_pages = wait
+
     def added_field_ttls(self) -> int:
         """Returns the number of fields of hashes that have gained a TTL since the state was loaded."""
         return self._machine.expiries.added_fields

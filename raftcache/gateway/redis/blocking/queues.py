@@ -15,7 +15,7 @@ from typing import Final
 
 from raftcache.errors import CollectionChanged, InvalidRequest, NotCached, RaftCacheError
 from raftcache.gateway.redis.blocking.messages import KeyWaiter, WaiterUpdate
-from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.gateway.redis.execution.batch import Handoff
 from raftcache.ids import NodeId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -88,8 +88,8 @@ class Registration:
         self.is_woken = False
         self.claimed: KeyQueue | None = None
         """The queue of the key whose elements are reserved for this client since it was woken, or None."""
-        self.batch: CallBatch | None = None
-        """The batch that has woken this client, until the claim ends."""
+        self.handoff: Handoff | None = None
+        """The handoff of the batch that has woken this client, until the claim ends."""
 
 
 def _seniority(registration: Registration) -> tuple[int, int]:
@@ -240,9 +240,9 @@ class ShardWaiters:
 
 def release_claim(registration: Registration) -> None:
     """Frees the elements that are reserved for a woken client, if any. No batch waits for it afterwards."""
-    queue, batch = registration.claimed, registration.batch
-    registration.claimed = registration.batch = None
+    queue, handoff = registration.claimed, registration.handoff
+    registration.claimed = registration.handoff = None
     if queue is not None:
         queue.claimed_count -= registration.count
-    if batch is not None:
-        batch.stop_waiting_for((registration.node.id, registration.id))
+    if handoff is not None:
+        handoff.stop_waiting_for((registration.node.id, registration.id))

@@ -68,7 +68,7 @@ class WaiterRegistry(Waiters):
         queues = None if shard is None else shard.queues.get((batch.namespace, key))
         if shard is None or queues is None:
             return
-        now_ns = self._env.gateway.clock.monotonic_ns()
+        handoff, now_ns = batch.handoff, self._env.gateway.clock.monotonic_ns()
         for queue in islice(queues.values(), HANDOFF_QUEUES_MAX):
             try:
                 available = queue.available(collection) if queue.takes else 0
@@ -76,10 +76,9 @@ class WaiterRegistry(Waiters):
                 available = 1  # The attempt waits for the page, and finds out.
             except RaftCacheError:
                 available = 0  # The commit wakes the clients.
-            for each in queue.wake(available, 0, WOKEN_ATTEMPTS_MAX - batch.woken_count):
-                batch.woken_count += 1
-                batch.woken_keys.setdefault(key, []).extend(each.destinations)
-                each.batch, batch.woken[each.node.id, each.id] = batch, each.node.late_until_ns <= now_ns
+            for each in queue.wake(available, 0, WOKEN_ATTEMPTS_MAX - handoff.woken_count):
+                each.handoff, node = handoff, each.node
+                handoff.add((node.id, each.id), key, each.destinations, is_awaited=node.late_until_ns <= now_ns)
         shard.send_wake_ups(now_ns)
 
     def on_attempt(self, call: LeaderCall) -> None:
@@ -90,11 +89,11 @@ class WaiterRegistry(Waiters):
 
     def on_late(self, batch: CallBatch) -> None:
         shard = self._shards.get(batch.shard)
-        for waiter, is_awaited in list(batch.woken.items()):
+        for waiter, is_awaited in list(batch.handoff.woken.items()):
             node = None if shard is None else shard.nodes.get(NodeId(waiter[0]))
             if is_awaited and node is not None and not batch.has_ended:
                 node.late_until_ns = self._env.gateway.clock.monotonic_ns() + SILENCE_NS
-            batch.stop_waiting_for(waiter)
+            batch.handoff.stop_waiting_for(waiter)
 
     def on_written(self, shard_id: ShardId, namespace: int, keys: list[bytes]) -> None:
         shard = self._shards.get(shard_id)

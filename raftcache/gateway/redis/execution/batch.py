@@ -55,6 +55,46 @@ WaiterId = tuple[int, int]
 """Identifies a blocked client by its node and its `KeyWaiter.id`."""
 
 
+class Handoff:
+    """The woken clients of one batch. The batch waits first for their attempts, and then for the pages that those need."""
+
+    def __init__(self) -> None:
+        self.woken: dict[WaiterId, bool] = {}
+        """The clients that are not served yet, oldest first, each with whether its attempt is still awaited."""
+        self.woken_count = 0
+        """The number of clients that the batch has ever woken."""
+        self.keys: dict[bytes, list[bytes]] = {}
+        """The keys for which the batch has ever woken a client, each with the destinations of those clients."""
+        self.on_attempts: Callable[[], None] | None = None
+        """Continues the batch while it waits for attempts, and is otherwise None."""
+        self.on_pages: Callable[[], None] | None = None
+        """Continues the batch while it waits for pages, and is otherwise None."""
+        self.has_waited = False
+        self.is_late = False
+        """Whether the time for which the batch may wait is over."""
+
+    def add(self, waiter: WaiterId, key: bytes, destinations: list[bytes], *, is_awaited: bool) -> None:
+        """Notes that a client has been woken for `key`."""
+        self.woken[waiter] = is_awaited
+        self.woken_count += 1
+        self.keys.setdefault(key, []).extend(destinations)
+
+    def stop_waiting_for(self, waiter: WaiterId) -> None:
+        """Notes that the attempt of a woken client is in the queue, or will not come. The last one continues the batch."""
+        if waiter in self.woken:
+            self.woken[waiter] = False
+            resume = self.on_attempts
+            if resume is not None and not any(self.woken.values()):
+                self.on_attempts = None
+                resume()
+
+    def stop_waiting_for_pages(self) -> None:
+        """Continues the batch if it waits for pages."""
+        resume, self.on_pages = self.on_pages, None
+        if resume is not None:
+            resume()
+
+
 class CallBatch:
     """Leader calls on one slot and namespace that commit together. A call that cannot write is a batch by itself."""
 
@@ -79,18 +119,7 @@ class CallBatch:
         """The calls that wait for this batch to end."""
         self.held_scripts: set[bytes] = set()
         """The sources of the scripts that have met one of `busy_keys` while they ran."""
-        self.woken: dict[WaiterId, bool] = {}
-        """The clients that the batch has woken and not served yet, oldest first, each with whether it is still awaited."""
-        self.woken_count = 0
-        self.woken_keys: dict[bytes, list[bytes]] = {}
-        """The keys for which the batch has ever woken a client, each with the destinations of those clients."""
-        self.resume: Callable[[], None] | None = None
-        """Continues the batch while it waits for woken clients, and is otherwise None."""
-        self.on_pages: Callable[[], None] | None = None
-        """Continues the batch while it waits for the pages of a woken client's attempt, and is otherwise None."""
-        self.has_waited = False
-        self.is_late = False
-        """Whether the time for which the batch may wait for woken clients is over."""
+        self.handoff = Handoff()
         self.has_ended = False
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
@@ -167,22 +196,13 @@ class CallBatch:
     def may_hand_off(self) -> bool:
         """Returns whether the attempts of blocked clients may join this run of the batch."""
         first = self.finished[0] if self.finished else self.unfinished[0] if self.unfinished else None
-        return self.holds_slot and self.latch is None and not self.is_late and first is not None and not first.alone
-
-    def stop_waiting_for_pages(self) -> None:
-        """Calls `on_pages`, unless that has been done."""
-        resume, self.on_pages = self.on_pages, None
-        if resume is not None:
-            resume()
-
-    def stop_waiting_for(self, waiter: WaiterId) -> None:
-        """Notes that the attempt of a woken client is in the queue, or will not come."""
-        if waiter in self.woken:
-            self.woken[waiter] = False
-            resume = self.resume
-            if resume is not None and not any(self.woken.values()):
-                self.resume = None
-                resume()
+        return (
+            self.holds_slot
+            and self.latch is None
+            and not self.handoff.is_late
+            and first is not None
+            and not first.alone
+        )
 
     def take_attempts(self) -> None:
         """Moves the attempts of the woken clients from the queue into the batch, the oldest client's first."""
@@ -190,12 +210,12 @@ class CallBatch:
         for _ in range(len(self.queue)):
             run = self.queue.popleft()
             waiter = run.call.from_node, run.call.waiter
-            if waiter in self.woken and waiter not in attempts and not run.alone:
+            if waiter in self.handoff.woken and waiter not in attempts and not run.alone:
                 attempts[waiter] = run
             else:
                 self.queue.append(run)
-        self.unfinished.extend([attempts[each] for each in self.woken if each in attempts])
-        self.woken = {}
+        self.unfinished.extend([attempts[each] for each in self.handoff.woken if each in attempts])
+        self.handoff.woken = {}
 
     def hold_call(self, view: BatchView) -> None:
         """Makes the running call begin again when the batch whose keys it needs has ended. At a promised key, a pipeline

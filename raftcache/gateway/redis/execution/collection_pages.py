@@ -5,6 +5,7 @@ version that the commands began with, so that they never see a mix of two versio
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from raftcache.errors import CollectionChanged, NotCached
@@ -72,15 +73,14 @@ class CollectionPages(PageSource):
 
     def _misses(self, look_up: Callable[[Any], object], item: Any) -> bool:
         """Returns whether `look_up(item)` has had to request a page."""
-        reader = self._reader
-        wait, reader.wait_for_pages, self._is_preloading = reader.wait_for_pages, None, True
+        self._is_preloading = True
         try:
             if self._preloaded_bytes < PRELOAD_BYTES_MAX:
-                look_up(item)
+                self._reader.call_without_waiting(partial(look_up, item))
         except NotCached:
             return True
         finally:
-            reader.wait_for_pages, self._is_preloading = wait, False
+            self._is_preloading = False
         return False
 
     def count_kept_page(self, size: int, items: int) -> None:

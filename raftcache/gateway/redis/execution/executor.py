@@ -108,7 +108,7 @@ class Waiters:
     """The blocked clients as the executor sees them. `WaiterRegistry` implements it, in a higher layer."""
 
     def hand_off(self, batch: CallBatch, key: bytes, collection: Collection) -> None:
-        """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `batch.woken`."""
+        """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `batch.handoff`."""
         raise NotImplementedError
 
     def waited_keys(self, batch: CallBatch, keys: list[bytes]) -> list[bytes]:
@@ -169,6 +169,7 @@ class CallExecutor:
         self._granted: list[Callable[[], None]] = []
         """The functions that continue the calls whose wait for memory is over."""
         self._slow_disk_until_ns = 0
+        """The monotonic time until which no handoff waits for pages."""
         self._requests: list[Request] = []
         self._turn_bytes = 0
         """The bytes of the responses that this event-loop iteration has produced or sent."""
@@ -259,7 +260,7 @@ class CallExecutor:
         queue = batches[0].queue if batches else deque()
         queue.append(run)
         if call.waiter and batches:
-            batches[-1].stop_waiting_for((call.from_node, call.waiter))
+            batches[-1].handoff.stop_waiting_for((call.from_node, call.waiter))
         self._maybe_start_batch(batches, queue)
 
     def _maybe_start_batch(self, batches: list[CallBatch], queue: deque[RunningCall]) -> None:
@@ -371,7 +372,7 @@ class CallExecutor:
             epoch = batch.namespaces_epoch()
             reader = ReplicaReader(engine, batch.shard, now_ns + batch.ahead_ns, batch.read_index, epoch)
             view = batch.begin(reader, now_ns)
-        while batch.unfinished or (batch.woken_keys and batch.operations is None and self._take_woken(batch, view)):
+        while batch.unfinished or (batch.handoff.keys and batch.operations is None and self._take_woken(batch, view)):
             run = batch.unfinished[0]
             try:
                 if not self._run_call(batch, view, run):
@@ -411,7 +412,7 @@ class CallExecutor:
             if self._is_turn_over() and (batch.unfinished or (view.changed and self._turn_bytes > TURN_BYTES_MAX)):
                 self._make_due(batch)
                 return
-        if batch.resume is None and (batch.holds_slot or not self._maybe_rerun_for_handoff(batch, view)):
+        if batch.handoff.on_attempts is None and (batch.holds_slot or not self._maybe_rerun_for_handoff(batch, view)):
             self._commit(batch, view)
 
     def _maybe_rerun_for_handoff(self, batch: CallBatch, view: BatchView) -> bool:
@@ -433,17 +434,17 @@ class CallExecutor:
 
     def _take_woken(self, batch: CallBatch, view: BatchView) -> bool:
         """Adds the attempts of woken clients to a batch whose calls have all run, and returns whether there were any.
-        If some have not come yet, it sets `batch.resume` instead.
+        If some have not come yet, it sets `batch.handoff.on_attempts` instead.
         """
         while not batch.unfinished:
             # As in Redis, a key serves all the clients that it can before the keys to which they have moved elements.
-            for key in dict.fromkeys(chain(batch.woken_keys, *batch.woken_keys.values())):
-                if not batch.woken:
+            for key in dict.fromkeys(chain(batch.handoff.keys, *batch.handoff.keys.values())):
+                if not batch.handoff.woken:
                     self._hand_off(batch, view, key, view.changed.get(key))
-            if not batch.woken:
+            if not batch.handoff.woken:
                 return False
-            if any(batch.woken.values()):
-                batch.resume = partial(self._make_due, batch)
+            if any(batch.handoff.woken.values()):
+                batch.handoff.on_attempts = partial(self._make_due, batch)
                 self._limit_handoff(batch)
                 return False
             batch.take_attempts()
@@ -451,31 +452,30 @@ class CallExecutor:
 
     def _limit_handoff(self, batch: CallBatch) -> None:
         """Ends the handoffs of a batch `HANDOFF_SECONDS` after it has first waited for one."""
-        if not batch.has_waited:
-            batch.has_waited = True
+        if not batch.handoff.has_waited:
+            batch.handoff.has_waited = True
             self._call_later(HANDOFF_SECONDS, partial(self._end_handoff, batch))
 
     def _end_handoff(self, batch: CallBatch) -> None:
-        batch.is_late = True
-        if batch.on_pages is not None:
+        batch.handoff.is_late = True
+        if batch.handoff.on_pages is not None:
             self._slow_disk_until_ns = self._gateway.clock.monotonic_ns() + SLOW_DISK_NS
-        batch.stop_waiting_for_pages()
+        batch.handoff.stop_waiting_for_pages()
         self._waiters.on_late(batch)
 
     def _on_filled(self, batch: CallBatch, shared: BatchView, view: SlotView) -> None:
         """Wakes the clients that wait for the keys which a call has filled, and promises them those keys."""
         keys, view.filled_keys = view.filled_keys, []
         shared.filled_keys += keys
-        for key in [] if view.call.waiter and batch.woken_keys else self._waiters.waited_keys(batch, keys):
+        for key in [] if view.call.waiter and batch.handoff.keys else self._waiters.waited_keys(batch, keys):
             self._hand_off(batch, shared, key, view.find(key))
-            if key in batch.woken_keys:
-                view.promised_keys = view.promised_keys.union([key], batch.woken_keys[key])
+            if key in batch.handoff.keys:
+                view.promised_keys = view.promised_keys.union([key], batch.handoff.keys[key])
 
     def _hand_off(self, batch: CallBatch, view: BatchView, key: bytes, item: ViewEntry | None) -> None:
         if item is not None and item.collection is not None and batch.may_hand_off():
-            wait, view.reader.wait_for_pages = view.reader.wait_for_pages, None  # Only a command can be suspended.
-            self._waiters.hand_off(batch, key, item.collection)
-            view.reader.wait_for_pages = wait
+            # Only a command can be suspended.
+            view.reader.call_without_waiting(partial(self._waiters.hand_off, batch, key, item.collection))
 
     def _commit(self, batch: CallBatch, view: BatchView) -> None:
         """Requests the next of the batch's `final_operations`, or sends the responses if there is none."""
@@ -602,11 +602,11 @@ class CallExecutor:
             prefetcher.wait(partial(self._make_due, batch), deadline_ns)
             return False
         run.reset()
-        is_handoff = bool(run.call.waiter and batch.woken_keys) and batch.may_hand_off()
+        is_handoff = bool(run.call.waiter and batch.handoff.keys) and batch.may_hand_off()
         if is_handoff and self._gateway.clock.monotonic_ns() >= self._slow_disk_until_ns:
-            batch.on_pages = partial(self._make_due, batch)
+            batch.handoff.on_pages = partial(self._make_due, batch)
             self._limit_handoff(batch)
-            prefetcher.wait(batch.stop_waiting_for_pages, deadline_ns)
+            prefetcher.wait(batch.handoff.stop_waiting_for_pages, deadline_ns)
             return False
         prefetcher.wait(partial(self._restart, batch.unfinished.popleft()), deadline_ns)
         return True

@@ -288,7 +288,7 @@ def test_the_retry_of_a_woken_client_stays_out_of_the_batch_that_woke_it(servers
     batch = batch_of(servers, True, False)
     retry, fresh = batch.queue
     retry.call.waiter, fresh.call.waiter = 1, 2
-    batch.woken = {(0, 1): False, (0, 2): False}
+    batch.handoff.woken = {(0, 1): False, (0, 2): False}
     batch.take_attempts()
     assert ([fresh], [retry]) == (list(batch.unfinished), list(batch.queue))
 
