@@ -101,7 +101,10 @@ def _healed_replicas(world: World) -> list[Replica]:
 
 
 def _shards_without_majority(world: World) -> set[int]:
-    """Returns the shards in which a healed replica knows a configuration whose majority needs another node."""
+    """Returns the shards in which a healed replica knows a configuration whose majority needs another node.
+
+    Unlike in `_keeps_majority`, a replica that is in no node's log counts as present, because its loss is no excuse.
+    """
     absent = {
         each for node in world.nodes.values() if node.node not in world.healed for each in world.replicas_of(node)
     }
