@@ -65,6 +65,12 @@ class Program:
                     case ["finished", job]:
                         self.finished.append(job)
 
+    def has_started(self) -> bool:
+        """Returns whether the program has succeeded once. Raises: `SystemExit` if it has ended."""
+        if self._process.poll() is not None:
+            raise SystemExit(f"{self.name} has ended; see {OUTPUT}. Is all of requirements/debian-redis.txt installed?")
+        return bool(self.successes)
+
     def has_succeeded_since(self, moment: float) -> bool:
         return bool(self.successes) and self.successes[-1] > moment
 
@@ -186,7 +192,7 @@ def main() -> None:
     with serving_sentinel() as cluster, contextlib.ExitStack() as stack:
         agreed_master(cluster)
         programs = [stack.enter_context(running(name, cluster)) for name in names]
-        wait_until(lambda: all(each.successes for each in programs), f"all programs to start; see {OUTPUT}")
+        wait_until(lambda: all(each.has_started() for each in programs), f"all programs to start; see {OUTPUT}")
         print(f"{options.fault:<12}", *(f"{name:>10}" for name in names))
         for victim in [*cluster.nodes, None]:
             # The last round hits the master, whichever node that is by then.
