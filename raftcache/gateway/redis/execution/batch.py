@@ -64,7 +64,7 @@ class Handoff:
         self.woken_count = 0
         """The number of clients that the batch has ever woken."""
         self.keys: dict[bytes, list[bytes]] = {}
-        """The keys for which the batch has ever woken a client, each with the destinations of those clients."""
+        """The keys for which the batch has ever woken a client, each with the keys to which those clients move elements."""
         self.on_attempts: Callable[[], None] | None = None
         """Continues the batch while it waits for attempts, and is otherwise None."""
         self.on_pages: Callable[[], None] | None = None
@@ -74,13 +74,15 @@ class Handoff:
         """Whether the time for which the batch may wait is over."""
 
     def add(self, waiter: WaiterId, key: bytes, destinations: list[bytes], *, is_awaited: bool) -> None:
-        """Notes that a client has been woken for `key`."""
+        """Notes that a client has been woken for `key`. Unless `is_awaited`, the batch does not wait for its attempt."""
         self.woken[waiter] = is_awaited
         self.woken_count += 1
         self.keys.setdefault(key, []).extend(destinations)
 
     def stop_waiting_for(self, waiter: WaiterId) -> None:
-        """Notes that the attempt of a woken client is in the queue, or will not come. The last one continues the batch."""
+        """Notes that the attempt of a woken client is in the queue, or will not come. Continues the batch if it now
+        awaits no other attempt.
+        """
         if waiter in self.woken:
             self.woken[waiter] = False
             resume = self.on_attempts
