@@ -292,7 +292,8 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
 def test_the_rate_reaches_the_backup_schedule(rate: str | int | None) -> None:
     """A rate of 0 lifts the limit, and an empty one leaves the default."""
     (pod,) = pod_templates(render({"backup": {"enabled": True, "rate": rate}}), "Deployment")
-    assert ([] if rate in ("", None) else [f"--rate={rate}"]) == pod["spec"]["containers"][0]["args"][3:]
+    options = [word for word in pod["spec"]["containers"][0]["args"] if word.startswith("--rate")]
+    assert ([] if rate in ("", None) else [f"--rate={rate}"]) == options
 
 
 @pytest.mark.deploy
