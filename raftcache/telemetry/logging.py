@@ -108,15 +108,17 @@ class EventLogger:
         root.handlers[:] = [handler]
         # Libraries' debugging is for those who develop them.
         root.setLevel(max(self.level, EventLevel.INFO))
-        show_before = warnings.showwarning
-        logging.captureWarnings(True)
-        try:
-            yield
-        finally:
-            logging.captureWarnings(False)
-            warnings.showwarning = show_before
-            root.handlers[:] = before
-            root.setLevel(level_before)
+        with warnings.catch_warnings():
+            # A coroutine that mypyc has compiled passes on a cancellation by a call that Python 3.12 deprecates. If
+            # warnings are errors, that one would take the place of the cancellation.
+            warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning)
+            logging.captureWarnings(True)
+            try:
+                yield
+            finally:
+                logging.captureWarnings(False)
+                root.handlers[:] = before
+                root.setLevel(level_before)
 
     def _drop_or_stamp(self, _logger: object, _method: str, fields: Fields) -> Fields:
         """Drops an event that exceeds the rate limit, or else adds the logger's own fields."""

@@ -203,6 +203,16 @@ def test_a_log_that_nobody_reads_costs_lines_and_no_time() -> None:
     assert "lost" not in log.lines()[-1], "each lost line is told once"
 
 
+def test_the_warning_of_a_cancelled_compiled_coroutine_is_no_error() -> None:
+    """Under `PYTHONWARNINGS=error` it would be raised in place of the cancellation."""
+    log = Log()
+    with warnings.catch_warnings(action="error"), log.logging.capture_stdlib_logging():
+        warnings.warn("the (type, exc, tb) signature of throw() is deprecated", DeprecationWarning, stacklevel=1)
+        with pytest.raises(DeprecationWarning):
+            warnings.warn("another", DeprecationWarning, stacklevel=1)
+    assert [] == log.lines()
+
+
 def test_library_logs_and_python_warnings_reach_the_log() -> None:
     """While routed, library records are logged with the logger's name, the message and any traceback."""
     log = Log(level="info")
