@@ -292,8 +292,9 @@ def test_values_keep_their_meaning_whatever_type_yaml_gives_them() -> None:
 def test_the_rate_reaches_the_backup_schedule(rate: str | int | None) -> None:
     """A rate of 0 lifts the limit, and an empty one leaves the default."""
     (pod,) = pod_templates(render({"backup": {"enabled": True, "rate": rate}}), "Deployment")
-    options = [word for word in pod["spec"]["containers"][0]["args"] if word.startswith("--rate")]
-    assert ([] if rate in ("", None) else [f"--rate={rate}"]) == options
+    (default,) = pod_templates(render({"backup": {"enabled": True}}), "Deployment")
+    options = [] if rate in ("", None) else [f"--rate={rate}"]
+    assert default["spec"]["containers"][0]["args"] + options == pod["spec"]["containers"][0]["args"]
 
 
 @pytest.mark.deploy
