@@ -300,6 +300,7 @@ async def test_an_async_client_closed_under_its_calls_ends_them(cluster: Cluster
         await rc.close()
 
 
+@pytest.mark.slow
 def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str) -> None:
     """At its deadline a read fails definitely, and a write is ambiguous unless it was never sent."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:

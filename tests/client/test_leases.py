@@ -117,6 +117,7 @@ def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster, client: Clien
     assert client.lock_holder(name) is None
 
 
+@pytest.mark.slow
 async def test_a_block_that_lost_its_lock_raises(rc: AsyncClient, name: str) -> None:
     """A block raises if a renewal has found its lease revoked."""
 

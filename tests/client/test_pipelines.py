@@ -231,6 +231,7 @@ async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Clust
         assert 2 == await increment()
 
 
+@pytest.mark.slow
 def test_callbacks_may_enqueue_into_a_full_window_and_after_the_end_of_the_block(client: Client, name: str) -> None:
     """Each increment enqueues the next, and the block waits for the last one."""
     futures: list[Future[int]] = []

@@ -29,6 +29,7 @@ def compose() -> dict[str, dict[str, dict[str, object]]]:
     return document
 
 
+@pytest.mark.slow
 def test_the_dockerfile_satisfies_hadolint() -> None:
     """The Dockerfile passes hadolint."""
     run(BIN / "hadolint", "--config", DEPLOY / ".hadolint.yaml", DEPLOY / "Dockerfile")

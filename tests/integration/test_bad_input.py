@@ -243,6 +243,7 @@ def test_number_is_expected_where_something_else_is_stored(kv: kv_pb2_grpc.KvSer
     assert b"seven" == kv.Get(kv_pb2.GetRequest(key=b"text"), timeout=60).entry.value
 
 
+@pytest.mark.slow
 def test_unknown_session_is_refused(kv: kv_pb2_grpc.KvServiceStub) -> None:
     """A write with the stamp of an unknown session gets SESSION_EXPIRED and is not applied."""
     stamp = types_pb2.SessionStamp(session=987654321, sequence=1, first_unacked=1)
@@ -272,6 +273,7 @@ def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_g
     assert 0 == node.metric("raftcache_rpc_inflight"), "what was refused holds nothing"
 
 
+@pytest.mark.slow
 def test_connections_beyond_the_limit_are_refused_and_the_others_served(
     kv: kv_pb2_grpc.KvServiceStub, node: Node
 ) -> None:

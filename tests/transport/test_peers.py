@@ -159,6 +159,7 @@ async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> 
         assert one.network.status()[0].traffic.messages_dropped == 0
 
 
+@pytest.mark.slow
 async def test_peer_that_does_not_read_costs_a_bounded_queue() -> None:
     """Appends beyond the bound are dropped and counted, and the owner is told once per flush."""
 
@@ -350,6 +351,7 @@ async def test_close_ends_a_dial_in_progress() -> None:
             await one.ask(2, b"late")
 
 
+@pytest.mark.slow
 async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """A link is not up until the loop has attached its socket, because uvloop silently closes the socket of a dial that
     times out.

@@ -172,6 +172,7 @@ async def test_request_without_response_ends_at_its_deadline() -> None:
         assert await one.ask(2, b"y") == b"answer to y"
 
 
+@pytest.mark.slow
 async def test_request_that_could_not_leave_before_its_deadline_is_definite() -> None:
     """A request that is still queued at its deadline fails definitely with `DeadlineExpired`."""
 
@@ -352,6 +353,7 @@ async def test_node_that_closes_responds_to_what_it_accepted() -> None:
         assert results == [b"still answered"]
 
 
+@pytest.mark.slow
 async def test_peer_that_does_not_read_its_responses_is_no_longer_read() -> None:
     """A peer that does not read its responses has no more requests accepted, and is finally disconnected."""
     async with rig() as net:

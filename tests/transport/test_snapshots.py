@@ -46,6 +46,7 @@ async def test_snapshot_arrives_whole(size: int) -> None:
     assert receiver.sinks[0].aborts == 0
 
 
+@pytest.mark.slow
 async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
     """A rate limit that is set during a snapshot transfer slows the remaining chunks."""
     loop, limits = asyncio.get_running_loop(), iter([0, 10 * CHUNK_BYTES, 10 * CHUNK_BYTES])

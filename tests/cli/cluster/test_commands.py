@@ -196,6 +196,7 @@ def test_a_refusal_becomes_an_exit_code_and_the_nodes_message(
     assert error.message in result.stderr
 
 
+@pytest.mark.slow
 def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
     """A change that times out is reported with an unknown outcome, since it may still be running."""
     admin.held = threading.Event()

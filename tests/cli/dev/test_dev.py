@@ -185,6 +185,7 @@ def test_the_leadership_of_a_shard_is_transferred(here: Run) -> None:
         assert ExitCode.OK == here("shard", "transfer-leader", "1", "--to", to).exit_code
 
 
+@pytest.mark.slow
 def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
     """The benchmark uses keys of its own and deletes them afterwards."""
     result = here("debug", "bench", "--duration", "300ms", "--clients", "4", "--keys", "20", "-o", "json")
@@ -503,6 +504,7 @@ def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path
     assert "1 passed" in done.stdout, done.stdout
 
 
+@pytest.mark.slow
 def test_options_select_the_variants_of_the_commands_on_keys(here: Run, tmp_path: Path) -> None:
     """An empty expected value is a condition too, and a range is deleted only with a confirmation."""
     assert ["1\n", "2\n"] == [here("put", "variant:a", "x", "--append", "--ttl", "1h").stdout for _ in range(2)]

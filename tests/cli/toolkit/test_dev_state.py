@@ -112,6 +112,7 @@ def test_a_stop_too_many_leaves_other_clusters_alone(run: Run, tmp_path: Path) -
     assert ExitCode.OK == run("dev", "stop", "--tag", "two").exit_code
 
 
+@pytest.mark.slow
 def test_a_cluster_is_changed_by_one_command_at_a_time(
     state_home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

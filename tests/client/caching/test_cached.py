@@ -137,6 +137,7 @@ def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, er
     assert [None, None] == client.get_many([RESULT, CLAIM])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "result", "reason"),
     [
@@ -220,6 +221,7 @@ def test_a_result_that_cannot_be_read_is_computed_again(client: Client) -> None:
     assert [0, 1, 2, 3] == [call(client, lambda: next(runs), codec=codec) for codec in each]
 
 
+@pytest.mark.slow
 def test_the_function_runs_where_the_cache_fails(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     """If the cache fails, the function runs with a warning unless told to raise; an invalidation always reports failure."""
     size = (16 << 20) + 1

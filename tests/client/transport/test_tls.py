@@ -63,6 +63,7 @@ async def test_both_clients_use_mutual_tls(endpoint: str, tls: Tls) -> None:
         assert 7 == (await rc_of_loop.ping()).cluster
 
 
+@pytest.mark.slow
 def test_an_untrusted_node_gets_no_request(endpoint: str, tls: Tls, tmp_path: Path) -> None:
     """No request arrives if the node has another authority, or the client has no certificate or no TLS."""
 

@@ -170,6 +170,7 @@ async def test_a_call_that_can_fail_over_does_not_wait_for_a_silent_address(
             assert ["failover", "patient"] == order
 
 
+@pytest.mark.slow
 @each_transport
 async def test_a_name_is_reached_by_whichever_of_its_addresses_responds(
     monkeypatch: pytest.MonkeyPatch, kind: Any
@@ -187,6 +188,7 @@ async def test_a_name_is_reached_by_whichever_of_its_addresses_responds(
                 await connected_socket(asyncio.get_running_loop(), "several.test", 7400)
 
 
+@pytest.mark.slow
 @each_transport
 async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_and_says_nothing(
     monkeypatch: pytest.MonkeyPatch, kind: Any
@@ -461,6 +463,7 @@ async def test_a_call_whose_connection_breaks_may_have_had_an_effect(kind: Any) 
         assert (WHO_KNOWS, OutcomeUnknown, True) == (outcome(failure), type(failure.error), failure.unreachable)
 
 
+@pytest.mark.slow
 async def test_a_call_given_up_before_it_is_written_may_have_an_effect() -> None:
     """A call that is abandoned while buffered is indefinite, because its frames leave ahead of the reset."""
     async with both(silent) as pair:
@@ -589,6 +592,7 @@ async def test_a_silent_connection_is_detected_by_pings(monkeypatch: pytest.Monk
         assert "does not respond to PING" in failure.error.message
 
 
+@pytest.mark.slow
 @each_transport
 async def test_a_quiet_connection_that_acknowledges_pings_is_kept(kind: Any) -> None:
     """A connection that acknowledges pings stays open, however long its calls take."""

@@ -164,6 +164,7 @@ def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
             assert asked.result.entry is not None  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replica without an intact checkpoint keeps its log and vote, and catches up by requesting a snapshot."""
     nodes = InProcessCluster(3)

@@ -179,6 +179,7 @@ async def test_calls_beyond_the_limit_are_refused(kind: str) -> None:
     await bench.stop()
 
 
+@pytest.mark.slow
 async def test_an_oversized_message_is_told_the_limit_that_applies(bench: ServerHarness) -> None:
     """The error for one oversized value names the limit of values, while grpcio names only the limit of messages."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -387,6 +388,7 @@ async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch
     await until(lambda: bench.clients.calls.total == 0)
 
 
+@pytest.mark.slow
 async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """Both servers count every call alike by method and code, including those that they refuse by themselves."""
     bench = await serving(kind, limits=LimitsSection(in_flight_requests_max=1))

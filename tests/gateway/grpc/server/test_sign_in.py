@@ -259,6 +259,7 @@ async def test_a_stranger_is_told_nothing_but_to_sign_in(scene: Scene, kind: str
     assert ("OVERLOADED", {"definite", "retryable"}) == (busy.reason, set(busy.facts))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [PUT, PIPELINE])
 @pytest.mark.parametrize("authorization", ["", "Bearer wrong", basic("root", b"a wrong one")])
 async def test_a_strangers_request_is_neither_read_nor_asked_for(scene: Scene, path: bytes, authorization: str) -> None:

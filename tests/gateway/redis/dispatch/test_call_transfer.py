@@ -103,6 +103,7 @@ def test_a_long_key_is_not_taken_for_a_script() -> None:
     assert [0] == servers.connect(servers.nodes.lead()).call(f"SCRIPT EXISTS {NAME}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_leader", [False, True])
 def test_a_transaction_pays_for_a_source_once(at_leader: bool) -> None:
     """The sources of all its EVALSHAs together would be ten times the limit. The cache loses it after each piece."""

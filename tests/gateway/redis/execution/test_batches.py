@@ -186,6 +186,7 @@ def test_a_quota_refuses_only_the_call_that_exceeds_it() -> None:
     assert (1, "OOM", 2) == (first, refused.split()[0], second)
 
 
+@pytest.mark.slow
 def test_calls_that_fit_the_limits_alone_succeed_together() -> None:
     """Their common commit would exceed `limits.transaction_bytes_max`."""
     servers = RedisServers(limits=LimitsSection(transaction_bytes_max=50_000))
