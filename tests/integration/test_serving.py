@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc
@@ -20,12 +20,10 @@ from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 
 STREAMS = 4
-OUTSTANDING = 64
-"""Batches on each stream."""
+BATCHES = 64
+"""Batches on each stream. They fit into HTTP/2's smallest window."""
 BATCH = 4
 """Commands in each: few, so that it is the node that groups them. Our own client sends up to 250 together."""
-COMMANDS = 2_000
-"""On each stream."""
 COMMANDS_PER_SYNC_MIN = 20
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -80,42 +78,52 @@ def test_healthy_node_is_ready_in_every_way(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_loaded_leader_makes_many_commands_durable_at_once(cluster: Cluster) -> None:
-    """With many commands outstanding on several streams, at least 20 share an fsync, without any added delay."""
-    leader = cluster.leader_of(1)
-    before = [leader.metric(f"raftcache_wal_fsync_commands_{part}") for part in ("sum", "count")]
-    asyncio.run(_load(leader.address))
-    commands, syncs = (
-        leader.metric(f"raftcache_wal_fsync_commands_{part}") - value
-        for part, value in zip(("sum", "count"), before, strict=True)
-    )
-    assert commands >= STREAMS * COMMANDS
+def test_loaded_leader_makes_many_commands_durable_at_once(tmp_path: Path) -> None:
+    """Of the commands that wait on several streams, at least 20 share an fsync.
+
+    The node is paused while they are sent, so the client's speed does not matter. It is alone, so it stays the leader.
+    """
+    with running(tmp_path, nodes=1, shards=1) as cluster:
+        (leader,) = cluster.nodes
+        before = [leader.metric(f"raftcache_wal_fsync_commands_{part}") for part in ("sum", "count")]
+        asyncio.run(_put_while_paused(leader))
+        commands, syncs = (
+            leader.metric(f"raftcache_wal_fsync_commands_{part}") - value
+            for part, value in zip(("sum", "count"), before, strict=True)
+        )
+    assert commands >= STREAMS * BATCHES * BATCH
     assert commands / syncs >= COMMANDS_PER_SYNC_MIN, f"{commands:.0f} commands in {syncs:.0f} syncs"
 
 
-async def _load(address: str) -> None:
-    async with asyncio.TaskGroup() as tasks:
+async def _put_while_paused(node: Node) -> None:
+    """Opens each stream with one batch, and sends the others while the node is paused. All puts must succeed."""
+    async with contextlib.AsyncExitStack() as stack:
+        streams = []
         for number in range(STREAMS):
-            tasks.create_task(_stream(address, b"stream%d/" % number), name=f"stream {number}")
+            # A connection of its own for each stream.
+            channel = grpc.aio.insecure_channel(node.address, [("grpc.use_local_subchannel_pool", 1)])
+            stream = kv_pb2_grpc.KvServiceStub(await stack.enter_async_context(channel)).Pipeline(timeout=60)
+            await stream.write(_batch(number, request_id=1))
+            assert BATCH == sum(result.put.succeeded for result in (await stream.read()).results)
+            streams.append(stream)
+        node.pause()
+        try:
+            for number, stream in enumerate(streams):
+                for request_id in range(2, BATCHES + 1):
+                    await stream.write(_batch(number, request_id=request_id))
+        finally:
+            node.resume()
+        for stream in streams:
+            await stream.done_writing()
+            succeeded = 0
+            while (response := await stream.read()) is not grpc.aio.EOF:
+                succeeded += sum(result.put.succeeded for result in response.results)
+            assert (BATCHES - 1) * BATCH == succeeded
 
 
-async def _stream(address: str, prefix: bytes) -> None:
-    """Puts `COMMANDS` keys in batches of a few, always `OUTSTANDING` batches in flight. All must succeed."""
-    in_flight = asyncio.Semaphore(OUTSTANDING)
-
-    async def requests() -> AsyncIterator[kv_pb2.PipelineRequest]:
-        for first in range(1, COMMANDS + 1, BATCH):
-            await in_flight.acquire()
-            puts = [kv_pb2.PutRequest(key=prefix + b"%d" % (first + n), value=b"x" * 100) for n in range(BATCH)]
-            yield kv_pb2.PipelineRequest(request_id=first, operations=[kv_pb2.Operation(put=put) for put in puts])
-
-    succeeded = 0
-    # A connection of its own for each stream.
-    async with grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-        async for response in kv_pb2_grpc.KvServiceStub(channel).Pipeline(requests(), timeout=60):
-            in_flight.release()
-            succeeded += sum(result.put.succeeded for result in response.results)
-    assert COMMANDS == succeeded
+def _batch(stream: int, *, request_id: int) -> kv_pb2.PipelineRequest:
+    puts = [kv_pb2.PutRequest(key=b"%d/%d/%d" % (stream, request_id, n), value=b"x" * 100) for n in range(BATCH)]
+    return kv_pb2.PipelineRequest(request_id=request_id, operations=[kv_pb2.Operation(put=put) for put in puts])
 
 
 @pytest.mark.slow
