@@ -217,8 +217,11 @@ def decode_binary_header(value: bytes) -> bytes | None:
     """Decodes the base64 value of a header whose name ends in `-bin`. Returns None if it is not valid base64."""
     # Several values may be joined by commas, and padding may be missing.
     last = value.rpartition(b",")[2].strip()
+    padded = last + b"=" * (-len(last) % 4)
+    if padded.endswith(b"==="):  # Older Pythons accept surplus padding.
+        return None
     try:
-        return b64decode(last + b"=" * (-len(last) % 4), validate=True)
+        return b64decode(padded, validate=True)
     except binascii.Error:
         return None
 

@@ -70,6 +70,7 @@ def test_metadata_is_parsed() -> None:
         (b"b-bin", b"AP8="),
         (b"c-bin", b"AA,AP8"),
         (b"d-bin", b"!"),
+        (b"e-bin", b"AAAA="),
     )
     assert {"x": "2", "a-bin": b"\0\xff", "b-bin": b"\0\xff", "c-bin": b"\0\xff"} == grpc_wire.metadata_of(fields)
 
