@@ -6,8 +6,7 @@ or to another node) until the cluster has the level that allows it:
 
     if engine.feature_level >= MY_FEATURE: ...
 
-There is one level so far, and the tests make up a second. `docs/operating/compatibility.md` has the policy, and
-`tests/compatibility` checks it.
+`docs/operating/compatibility.md` has the policy, and `tests/compatibility` checks it.
 
 Rules:
 - The level is stored in the cluster metadata. A new cluster begins with the level that all of its first nodes know. An
@@ -30,9 +29,9 @@ from typing import Final
 BASE: Final = 1
 """The lowest feature level, which every release supports."""
 
-NEWEST: int = 1
+NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
-FIRST_RELEASES: Final = {1: "0.5.0"}
+FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}
 """The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes older than
 `FIRST_RELEASES[BASE]`, so a release that no longer works beside its older predecessors raises that entry.
 """
