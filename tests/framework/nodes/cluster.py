@@ -26,7 +26,7 @@ from raftcache.catalog.jobs import ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.feature_level import BASE
+from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.engine import Engine
@@ -499,7 +499,7 @@ class InProcessCluster:
         node.start()
         return node
 
-    def init(self, shards: int, *, feature_level: int = BASE, replicas: int = 3) -> ClusterMetadata:
+    def init(self, shards: int, *, feature_level: int = NEWEST, replicas: int = 3) -> ClusterMetadata:
         """Initialises all nodes as one cluster that makes no automatic splits, and returns its first metadata."""
         entries = [node.server.entry for node in self if node.server is not None]
         plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level, replicas=replicas)
