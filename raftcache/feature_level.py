@@ -29,6 +29,9 @@ from typing import Final
 BASE: Final = 1
 """The lowest feature level, which every release supports."""
 
+MID_ENTRY_CHECKPOINTS: Final = 2
+"""A checkpoint, and so a snapshot, may include the first part of a log entry (`EntryProgress`)."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -258,7 +258,7 @@ class ReplicaReader:
             current = self.peek(owner.key, namespace)
             if current is None or current.mod_revision != owner.mod_revision:
                 return None
-            if self._machine.mid_command and id_of_root(owner.root) in self._machine.table.written_collections:
+            if self._machine.may_be_half_written(id_of_root(owner.root)):
                 return None
             self._unchanged = owner
         if page is None:

@@ -2,6 +2,9 @@
 
 Most commands cannot stop halfway. So while the store is cold, the records of the next commands are requested first, and the
 step ends until their pages are loaded.
+
+A pause between two commands, or between two writing steps of a large commit, is *resumable*: an `EntryProgress` is enough
+to continue from it, so the state may be stored there. All other pauses keep part of their position in a generator.
 """
 
 from collections.abc import Generator, Iterator, Sequence
@@ -43,8 +46,9 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
-from raftcache.statemachine.stepped_commit import SteppedCommit
+from raftcache.statemachine.stepped_commit import CommitStep, SteppedCommit
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable, record_keys_of
+from raftcache.statemachine.tables.meta import EntryProgress
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
 
@@ -74,6 +78,10 @@ class EntryApplier:
         """The epoch of the namespace list in which the namespaces of the current entry's commands were looked up."""
         self.pause_at = NO_PAUSE
         """The value of `KeyTable.work_bytes` at which the current step ends."""
+        self.resumable_pause_at = NO_PAUSE
+        """The value of `KeyTable.work_bytes` from which the step also ends wherever the pause would be resumable."""
+        self.progress: EntryProgress | None = None
+        """How much of the entry is applied during a resumable pause, and None at all other times."""
         self.mid_command = False
         """Whether a command that must appear atomic is partly applied."""
         self.waits_for_pages = False
@@ -85,20 +93,39 @@ class EntryApplier:
         self._sessions = sessions
         self._executor = executor
 
+    def restore(self, progress: EntryProgress) -> None:
+        """Returns to the resumable pause at which a state was stored. The next `apply` continues from it."""
+        self.progress, self.mid_command = progress, progress.commit_step is not None
+
     def apply(
-        self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
+        self,
+        commands: Sequence[Command | PutRun],
+        index: Index,
+        position: int,
+        results: list[Result],
+        *,
+        is_entry: bool = True,
     ) -> Iterator[None]:
-        """Applies `commands`, of which the first is at `position`. It never yields after the last one has ended."""
-        keys, loaded = self._keys, 0
-        for at, command in enumerate(commands):
-            if keys.work_bytes >= self.pause_at:
+        """Applies `commands`, of which the first is at `position`. It never yields after the last one has ended.
+        `is_entry` is False if they are only the puts of one `PutRun`.
+        """
+        keys, loaded, first = self._keys, 0, 0
+        commit_step: CommitStep | None = None
+        if (restored := self.progress) is not None:
+            first, commit_step, self.progress = restored.commands, restored.commit_step, None
+            position += sum([_positions_of(each) for each in commands[:first]])
+        for at in range(first, len(commands)):
+            command = commands[at]
+            if is_entry and at > first and keys.work_bytes >= min(self.pause_at, self.resumable_pause_at):
+                yield from self._pause_resumably(EntryProgress(at))
+            elif keys.work_bytes >= self.pause_at:
                 yield
             if at >= loaded and self.pause_at < NO_PAUSE and (keys.records.is_cold() or self._is_sample_cold(command)):
                 loaded = yield from self._load_commands(commands, at)
             keys.work_bytes += RECORD_WORK_BYTES
             if isinstance(command, PutRun):
                 yield from self._apply_run(command, index, position, results)
-                position += len(command.keys)
+                position += _positions_of(command)
                 continue
             operation, stamp = command.operation, command.stamp
             if isinstance(operation, PutMany):
@@ -108,17 +135,22 @@ class EntryApplier:
             elif command.idempotency is not None:
                 results.append(self._execute_idempotent(command, command.idempotency, index, position))
             elif isinstance(operation, OptimisticCommit):
-                yield from self._commit_once(command, operation, index, position, results)
-                position += max(0, len(operation.replies) - 1)
+                yield from self._commit_once(command, index, position, results, at, commit_step)
+                commit_step = None
             else:
                 results.append(self._executor.execute(command, index, position, self.namespaces_epoch))
             if keys.pending_work is not None:
                 yield from self._finish_command(keys.pending_work)
                 if type(result := results[-1]) is InternalResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
-            position += 1
+            position += _positions_of(command)
         if self._cached:
             self._cached = set()
+
+    def _pause_resumably(self, progress: EntryProgress) -> Iterator[None]:
+        self.progress = progress
+        yield
+        self.progress = None
 
     def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
         """Runs `rest`, the remaining work of a command that has ended leases: the removal of their keys."""
@@ -233,20 +265,28 @@ class EntryApplier:
         return result
 
     def _commit_once(
-        self, command: Command, commit: OptimisticCommit, index: Index, position: int, results: list[Result]
+        self, command: Command, index: Index, position: int, results: list[Result], at: int, step: CommitStep | None
     ) -> Iterator[None]:
-        """Executes `commit` unless one of its transactions was executed before, and caches each transaction's reply."""
+        """Executes a commit unless one of its transactions was executed before, and caches each transaction's reply.
+        `at` is the number of commands before it, and `step` is where it continues if it is partly written already.
+        """
+        commit = command.operation
+        assert isinstance(commit, OptimisticCommit), f"{type(commit).__name__} is no commit"
         sessions: list[ShardSession] = []
         result = self._admit_commit(commit, index, position, sessions)
         if result is not None:
+            assert step is None, f"a partly written commit of entry {index} is no longer admitted"
             results.append(result)
             return
         self._keys.written_collections = commit.collection_ids()
-        result = self._executor.execute(command, index, position, self.namespaces_epoch)
-        if type(result) is Failure and result.reason == BatchTooLarge.reason:
-            stepped = SteppedCommit(self._keys, commit)
-            yield from self._apply_in_steps(stepped)
+        if step is None:
+            result = self._executor.execute(command, index, position, self.namespaces_epoch)
+        if result is None or (type(result) is Failure and result.reason == BatchTooLarge.reason):
+            stepped = SteppedCommit(self._keys, commit, step)
+            yield from self._apply_in_steps(stepped, at)
             result = stepped.result
+            # A flush may have stored the sessions in the meantime. Admitting them again marks them as changed.
+            self._admit_commit(commit, index, position, [])
         self._keys.written_collections.clear()
         if type(result) is CommitResult and result.succeeded:
             for at, session in enumerate(sessions):
@@ -308,13 +348,15 @@ class EntryApplier:
 
     # --- Commands that pause between their keys ---
 
-    def _apply_in_steps(self, commit: SteppedCommit) -> Iterator[None]:
+    def _apply_in_steps(self, commit: SteppedCommit, at: int) -> Iterator[None]:
         keys = self._keys
         for record_keys in commit.steps():
             self.mid_command = commit.is_writing
             if keys.pending_work is not None:
                 yield from self._finish_command(keys.pending_work)
-            if keys.work_bytes >= self.pause_at:
+            if commit.is_writing and keys.work_bytes >= min(self.pause_at, self.resumable_pause_at):
+                yield from self._pause_resumably(EntryProgress(at, commit.next_step))
+            elif keys.work_bytes >= self.pause_at:
                 yield
             if record_keys and keys.records.is_cold():
                 self._cached.clear()  # A large commit may need more pages than the cache holds.
@@ -412,7 +454,7 @@ class EntryApplier:
             # Predecessors could hide the namespace's refusal behind another reason.
             if table.namespaces.refusal(run.namespace, self.namespaces_epoch) is None:
                 _set_predecessors(commands)
-            yield from self.apply(commands, index, position, singles)
+            yield from self.apply(commands, index, position, singles, is_entry=False)
             results.extend(singles)
             return
         revision = table.revision
@@ -434,6 +476,16 @@ class EntryApplier:
         if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
             return False
         return self._keys.has_quota_for_all(run.keys, run.values, run.namespace)
+
+
+def _positions_of(command: Command | PutRun) -> int:
+    """Returns how many positions a command takes in its entry: one for each put of a run or transaction of a commit."""
+    if isinstance(command, PutRun):
+        return len(command.keys)
+    operation = command.operation
+    if isinstance(operation, OptimisticCommit) and command.stamp is None and command.idempotency is None:
+        return operation.operation_count()
+    return 1
 
 
 def _set_predecessors(puts: list[Command]) -> None:

@@ -6,13 +6,15 @@
 Rules of this file:
 - The first pass finds whatever can refuse the commit, and writes nothing. The second pass cannot fail, because a commit
   changes each key and page only once.
-- Reads wait during the second pass, so none sees a part of the commit. After a crash, the log repeats both passes.
+- Reads wait during the second pass, so none sees a part of the commit. A checkpoint may be taken between two of its
+  steps. A replica that loads such a checkpoint continues the second pass, and its reads wait too.
 - Each step that changes a key takes its own revision. The steps depend only on the log and the state.
 - The parts stay garbage, whether or not their commit follows. So nothing has to abort a commit.
 """
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, InvalidRequest, Unavailable
@@ -28,6 +30,10 @@ from raftcache.statemachine.tables.write_set import WriteSet
 STEP_VALUE_BYTES: Final = 4 << 20
 """If the records of a step have more bytes than this, each gets a step of its own."""
 
+CommitStep = tuple[int, int, int]
+"""A position in a pass: the number of the part, of the step in that part, and of the record in a divided step."""
+FIRST_STEP: Final = (0, 0, 0)
+
 
 class _Refused(Exception):
     """The first pass has found the commit's outcome."""
@@ -39,11 +45,14 @@ class _Refused(Exception):
 class SteppedCommit:
     """The progress of one commit through its two passes. The shard must serve its slot and its namespace."""
 
-    def __init__(self, table: KeyTable, commit: OptimisticCommit) -> None:
+    def __init__(self, table: KeyTable, commit: OptimisticCommit, resume_at: CommitStep | None = None) -> None:
+        """`resume_at` is the `next_step` of the second pass at which the state in `table` was stored, if it was."""
         self.result: CommitResult | Failure = CommitResult(table.revision, False)
         """The outcome, once `steps` has ended."""
-        self.is_writing = False
+        self.is_writing = resume_at is not None
         """Whether the second pass is running."""
+        self.next_step: CommitStep = FIRST_STEP if resume_at is None else resume_at
+        """The first step that the current pass has not run yet."""
         self._table = table
         self._commit = commit
         self._added_bytes = 0
@@ -51,6 +60,16 @@ class SteppedCommit:
 
     def steps(self) -> Iterator[list[bytes]]:
         """Yields before each step, with the keys of the records that it will read if the store is cold."""
+        if self.is_writing:
+            yield from self._find_collections()
+        else:
+            yield from self._check()
+        if self.is_writing:
+            yield from self._run_pass()
+            self.result = CommitResult(self._table.revision)
+
+    def _check(self) -> Iterator[list[bytes]]:
+        """Runs the first pass. It either sets the `result` of a rejected commit, or begins the second pass."""
         table, namespace = self._table, self._commit.namespace
         try:
             yield from self._run_pass()
@@ -63,18 +82,28 @@ class SteppedCommit:
         if failure := table.quota_refusal(namespace, added_bytes=self._added_bytes, added_keys=self._added_keys):
             self.result = failure
             return
-        self.is_writing = True
-        yield from self._run_pass()
-        self.result = CommitResult(table.revision)
+        self.is_writing, self.next_step = True, FIRST_STEP
+
+    def _find_collections(self) -> Iterator[list[bytes]]:
+        """Restores `KeyTable.written_collections`, which is all that the second pass needs from the first."""
+        for number in range(self._commit.part_count):
+            yield record_keys_of([_part_key(self._commit, number)], PAGES)
+            self._table.written_collections |= self._read_part(number).collection_ids()
+
+    def _read_part(self, number: int) -> OptimisticCommit:
+        """Returns a stored part. The commit's own records count as the last part."""
+        commit = self._commit
+        part = read_part(self._table, commit, number) if number < commit.part_count else commit
+        self._table.work_bytes += RECORD_WORK_BYTES * part.step_records()
+        return part
 
     def _run_pass(self) -> Iterator[list[bytes]]:
+        """Runs the current pass from `next_step` on."""
         table, commit = self._table, self._commit
-        for number in range(commit.part_count + 1):
-            part = commit
+        for number in range(self.next_step[0], commit.part_count + 1):
             if number < commit.part_count:
                 yield record_keys_of([_part_key(commit, number)], PAGES)
-                part = read_part(table, commit, number)
-            table.work_bytes += RECORD_WORK_BYTES * part.step_records()
+            part = self._read_part(number)
             if self.is_writing:
                 part = replace(part, seen=[], key_set=b"")
             else:
@@ -82,16 +111,26 @@ class SteppedCommit:
                 table.written_collections |= part.collection_ids()
                 if part.namespace not in table.namespaces.limited:
                     part = replace(part, changes=[change for change in part.changes if _may_fail(change)])
-            for step in part.divide(LOOKUPS_AT_ONCE):
+            for step in islice(part.divide(LOOKUPS_AT_ONCE), self.next_step[1], None):
                 yield step.lookups(table) if table.records.is_cold() else []
-                try:
-                    self._run_step(step, STEP_VALUE_BYTES)
-                    continue
-                except BatchTooLarge:
-                    pass  # Its keys hold too many bytes for one step.
-                for single in step.divide(1):
-                    yield []
-                    self._run_step(single, COMMAND_VALUE_BYTES_CEILING)
+                yield from self._run_or_divide(step)
+                self.next_step = (number, self.next_step[1] + 1, 0)
+            self.next_step = (number + 1, 0, 0)
+
+    def _run_or_divide(self, step: OptimisticCommit) -> Iterator[list[bytes]]:
+        """Runs `step` in one piece if it is small enough, and otherwise its remaining records one by one."""
+        part_number, step_number, records_done = self.next_step
+        if not records_done:
+            try:
+                self._run_step(step, STEP_VALUE_BYTES)
+                return
+            except BatchTooLarge:
+                pass  # Its keys hold too many bytes for one step.
+        for single in islice(step.divide(1), records_done, None):
+            yield []
+            self._run_step(single, COMMAND_VALUE_BYTES_CEILING)
+            records_done += 1
+            self.next_step = (part_number, step_number, records_done)
 
     def _run_step(self, step: OptimisticCommit, value_bytes_max: int) -> None:
         """Checks or writes the records of `step`. Raises: `InvalidRequest` before it has written any."""

@@ -39,6 +39,8 @@ class FlushedPosition:
     index: Index
     term: Term
     configuration: bytes
+    mid_entry: bool = False
+    """Whether the state also includes a part of the entry after `index`."""
 
 
 class WriteBack:

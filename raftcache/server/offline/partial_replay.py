@@ -20,6 +20,9 @@ Caveat: a write that the shard refused only because its session had cached too m
 
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import chain, islice
+
+from msgspec import UNSET
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow
@@ -94,6 +97,9 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
     Raises: `Corruption` if an entry cannot be decoded; `UnsupportedVersion`; `StateLost`.
     """
+    entries = iter(entries)
+    first = list(islice(entries, 1))
+    applied_commands = 0 if state.exact and first else _take_entry_progress(records, state, has_entry=bool(first))
     ownership = SlotOwnership.load(records)
     closed = ownership if ownership.phase is ShardPhase.CLOSED else None
     if closed is not None and not state.exact:
@@ -104,7 +110,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
     index, term = machine.applied_index, machine.applied_term
     if partial is not None and clock is not None and not state.has_metadata:
         partial.set_clock(clock.data, term)
-    for entry in entries:
+    for entry in chain(first, entries):
         index, term, following = entry.index, entry.term, Index(machine.applied_index + 1)
         if entry.kind is EntryKind.CONFIGURATION:
             machine.apply_configuration(following, term, entry.data)
@@ -113,7 +119,8 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         elif partial is None:
             machine.apply(following, term, entry.data)
         else:
-            partial.apply(entry)
+            partial.apply(entry, applied_commands)
+            applied_commands = 0
         if machine.write_back.unstored_bytes > UNSTORED_BYTES_MAX:
             machine.flush()
             records.flush()
@@ -132,6 +139,19 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         if partial.closed is not None:
             partial.closed.store(records)
         replace(AppliedState.load(records), applied_index=index, metadata_hash=hash_metadata(records)).store(records)
+
+
+def _take_entry_progress(records: LmdbRecords, state: SalvagedState, *, has_entry: bool) -> int:
+    """Removes the `EntryProgress` of a state that cannot continue its entry as a replica would. Returns how many
+    commands of that entry the state includes.
+    """
+    applied = AppliedState.load(records)
+    if (progress := applied.entry_progress) is UNSET:
+        return 0
+    replace(applied, entry_progress=UNSET).store(records)
+    if progress.commit_step is not None and not has_entry:
+        state.exact, state.ends_mid_command = False, True
+    return progress.commands
 
 
 class _PartialReplay:
@@ -165,10 +185,10 @@ class _PartialReplay:
         self._namespaces_epoch = namespaces_epoch_of(data)
         self._execute([])
 
-    def apply(self, entry: LogEntry) -> None:
-        """Replays the commands of `entry`. Once a split has closed the shard, all further commands are ignored."""
+    def apply(self, entry: LogEntry, applied_commands: int) -> None:
+        """Replays the commands of `entry` after the first `applied_commands`, until a split closes the shard."""
         self.set_clock(entry.data, entry.term)
-        parts = decode_batch(entry.data)[1]
+        parts = decode_batch(entry.data)[1][applied_commands:]
         commands = [each for part in parts for each in (part.commands() if isinstance(part, PutRun) else [part])]
         for position, command in enumerate(commands):
             if self.closed is not None:

@@ -113,6 +113,8 @@ class SalvagedState:
     """Whether the state has all idempotency keys that the replicas had, so that it recognizes the same retries."""
     leased_keys: set[bytes] = field(default_factory=set)
     """The stored keys that were left out because they had a lease. A restore never keeps leased keys."""
+    ends_mid_command: bool = False
+    """Whether the checkpoint has a part of a large commit, and no log has the entry that would complete it."""
 
 
 def salvage(
@@ -302,7 +304,9 @@ class _CheckpointSalvage:
         if any(records.get(key) is None for key in (STATE_KEY, USAGE_KEY, OWNERSHIP_KEY, SESSIONS_KEY)):
             return None
         state = AppliedState.load(records)
-        is_current = state.applied_index == self._checkpoint.index
+        checkpoint = self._checkpoint
+        # Checkpoints inside one entry have the same index.
+        is_current = (state.applied_index, state.state_hash) == (checkpoint.index, int(checkpoint.state_hash, 16))
         return state if is_current and not self._lacks_namespaces else None
 
     def _has_sessions(self, state: AppliedState) -> bool:

@@ -285,6 +285,7 @@ def _rebuild_from(
         index, lost_keys = applied.applied_index, lost.count + len(lost.keys)
         missing = [
             {0: "", 1: "up to 1 key"}.get(lost_keys, f"up to {lost_keys} keys"),
+            "the rest of a large command, of which only a part was applied" if salvaged.ends_mid_command else "",
             "certainty: values may be wrong" if state.refused else "",
             _describe_missing((applied.applied_term, index), StoredConfiguration.load(records).data, replicas),
         ]

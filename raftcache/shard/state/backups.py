@@ -210,8 +210,9 @@ class BackupCopies:
         """Retains the replica's flushed state, if that includes the log up to `held.index_min`."""
         self._copying, machine = None, held.replica.machine
         flushed = machine.write_back.flushed if machine is not None and self._registry.has_state(held.replica) else None
-        if flushed is None or flushed.index < held.index_min:
-            # The flush has failed, or it belonged to a checkpoint and began too early. The next tick tries again.
+        if flushed is None or flushed.index < held.index_min or flushed.mid_entry:
+            # The flush has failed, or it belonged to a checkpoint and began too early or inside an entry. The next
+            # tick tries again.
             return
         if held.outcome is None and held in self._held.values():
             self._retain(backup, held, flushed.index)

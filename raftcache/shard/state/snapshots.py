@@ -122,6 +122,8 @@ class SnapshotTransfers:
         assert machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )
+        if machine.mid_entry:
+            replica.writes.fail_proposals(Index(snapshot.index + 1), "a snapshot replaced the log")
         replica.replace_machine(machine)
         replica.clock.reset(machine.clock_ms, self._env.clock.monotonic_ns())
         replica.log.set_snapshot(snapshot)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, Any, Final, Self
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import LimitsSection
@@ -86,6 +86,19 @@ class MetaRecord:
         return decoded
 
 
+@dataclass(slots=True, frozen=True)
+class EntryProgress:
+    """How much of the entry after `AppliedState.applied_index` a stored state already includes.
+
+    That entry is committed, so every replica that loads the state will be given the same one to continue with.
+    """
+
+    commands: U32
+    """The number of commands that are fully applied. A `PutRun` counts as one."""
+    commit_step: tuple[U32, U32, U32] | None = None
+    """If the next command is a large commit that is partly written, its `SteppedCommit.next_step`."""
+
+
 @dataclass(slots=True, kw_only=True)
 class AppliedState(MetaRecord):
     """The log position, counts and hashes of a shard's state as of its last flush.
@@ -110,6 +123,8 @@ class AppliedState(MetaRecord):
     """The hash over all segments of idempotency keys."""
     metadata_hash: bytes
     """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
+    entry_progress: EntryProgress | UnsetType = UNSET
+    """Is stored only if the flush was made in the middle of an entry."""
 
     @property
     def state_hash(self) -> int:
